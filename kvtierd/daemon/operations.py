@@ -91,7 +91,8 @@ class UnitOperations:
     async def flush(self, unit_id: str) -> None:
         """Empties the L1 and L2 of a drained engine.
 
-        Raises ``UnitError`` unless both are surely empty, and so always for a multi-host engine or one without HTTP.
+        Raises ``UnitError`` unless both are surely empty, and so always for an engine with several hosts or servers,
+        or without HTTP.
         """
         planned = self._node.plan.unit(unit_id) if self._node.plan else None
         spec = self._node.supervisor.running_spec(planned) if planned else None
@@ -100,6 +101,10 @@ class UnitOperations:
         if self._node.spanned_nodes(spec):
             # The other nodes would wait for ever for their parts to be emptied.
             why = "nothing shows that its parts on other hosts are empty"
+            raise UnitError("it cannot be flushed", why=why, code="engine.not-flushed")
+        # Also by the plan, since an engine that a release before 0.6 has started does not show its ranks' servers.
+        if spec.talk.rank_urls or (planned and planned.talk and planned.talk.rank_urls):
+            why = "each of its data-parallel ranks has a server of its own"
             raise UnitError("it cannot be flushed", why=why, code="engine.not-flushed")
         async with self._node.supervisor.hold_probes(unit_id):
             await flush_caches(

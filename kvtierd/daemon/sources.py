@@ -201,8 +201,8 @@ class NodeSources:
         local = self._local_gateway
         healthy = scraped.healthy_workers
         if healthy is not None:
-            # The gateway counts kvtierd's placeholders as healthy workers, but they are not engines.
-            healthy = max(0, healthy - local.placeholders.routed_count)
+            # The gateway counts kvtierd's placeholders as healthy workers, but they are not engines. Nor is each rank.
+            healthy = max(0, healthy - local.placeholders.routed_count - local.further_ranks)
         return dataclasses.replace(scraped, healthy_workers=healthy, models=local.count_routed_by_model())
 
     def _planned_disks(self) -> tuple[SsdDisk, ...]:

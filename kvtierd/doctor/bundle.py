@@ -268,7 +268,11 @@ class _BundleCollector:
             plan = await self._context.plan()
         except Exception:  # noqa: BLE001 - already reported for plan.json
             return []
-        urls = [(u.metrics_url, u.id) for u in plan.units if u.metrics_url] if plan else []
+        urls = [
+            (url, f"{unit.id}.{number}" if number else unit.id)
+            for unit in (plan.units if plan else ())
+            for number, url in enumerate(unit.metrics_urls)
+        ]
         if plan is not None and plan.meta is not None and plan.tls is None:
             urls.append((f"{plan.meta.metrics_url}/metrics", "MetaService"))
         if plan is not None and plan.gateway is not None and plan.gateway.unit:

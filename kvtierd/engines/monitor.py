@@ -81,7 +81,7 @@ class EngineMonitor:
             view = node.view(unit.id)
             driver = node.plugins.drivers.get(unit.plugin or "")
             if view and driver and unit.metrics_url and view.started:
-                targets[unit.id] = ScrapeTarget(unit.id, unit.metrics_url, driver, view.instance)
+                targets[unit.id] = ScrapeTarget(unit.id, unit.metrics_urls, driver, view.instance)
         self._scraping.start(self.scraper.scrape, targets)
 
     def problems(self) -> list[str]:

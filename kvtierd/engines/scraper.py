@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import re
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from kvtierd.base.clock import boottime_seconds
@@ -17,11 +17,18 @@ DRIVER_SECONDS = 1.0
 Fetch = Callable[[str], Awaitable[str]]
 
 
+async def fetch_metrics(urls: Sequence[str], fetch: Fetch) -> str:
+    """Returns the metrics of all of an engine's servers as one text. Fails if one does, since sums would shrink."""
+    if len(urls) == 1:
+        return await fetch(urls[0])
+    return "\n".join(await asyncio.gather(*map(fetch, urls)))
+
+
 class ScrapeTarget(NamedTuple):
-    """An engine's metrics URL, the driver that parses its response, and the instance that answers there."""
+    """An engine's metrics URLs, the driver that parses their responses, and the instance that answers there."""
 
     unit_id: str
-    url: str
+    urls: tuple[str, ...]
     driver: EngineDriver
     instance: str | None = None
 
@@ -90,7 +97,7 @@ class EngineScraper:
     async def _scrape_target(self, target: ScrapeTarget) -> None:
         """Scrapes an engine, stores the observation and calls ``on_sample``. An error goes into ``problems`` instead."""
         try:
-            text = await self._fetch(target.url)
+            text = await fetch_metrics(target.urls, self._fetch)
         except (KvtierError, OSError) as error:  # TimeoutError is an OSError
             reason = error.message if isinstance(error, KvtierError) else str(error)
             self.problems[target.unit_id] = f"its metrics cannot be read: {reason or 'no answer in time'}"

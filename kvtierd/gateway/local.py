@@ -24,6 +24,7 @@ from kvtierd.errors import KvtierError, StateError
 from kvtierd.gateway.client import GatewayError, list_workers, remove_worker
 from kvtierd.gateway.compat import restart_turn
 from kvtierd.gateway.placeholders import Placeholders
+from kvtierd.gateway.ranks import count_in_flight_by_engine, split_by_port
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.gateway.wire import confirmation_to_wire, report_from_wire
 from kvtierd.gateway.workers import Confirmation, WorkerReport, choose_workers, count_engines
@@ -53,6 +54,7 @@ class LocalGateway:
         placeholders: They stand in for models without an engine.
         traffic: The gateway's clients, for the answers to the nodes. The traffic monitor sets it.
         routed: The ids of the workers that the gateway has last named; ``None`` until it has answered.
+        further_ranks: How many of the gateway's own workers were then the second or a later rank of an engine.
     """
 
     def __init__(self, node: Node) -> None:
@@ -77,6 +79,7 @@ class LocalGateway:
         self.placeholders = Placeholders()
         self.traffic: pb.Traffic | None = None
         self.routed: Collection[str] | None = None
+        self.further_ranks = 0
         # Whether the file may have placeholders that end with the gateway.
         self._lists_launchers_ports = False
 
@@ -238,7 +241,7 @@ class LocalGateway:
         placeholders = await self.placeholders.update_listed(
             workers, served_names, launcher, disaggregated=plan.disaggregated
         )
-        workers = [*workers, *placeholders]
+        workers = [*split_by_port(workers), *placeholders]
         # Set before the write and cleared after it, so that no gateway starts in between.
         has_launchers_ports = launcher is not None and bool(placeholders)
         self._lists_launchers_ports |= has_launchers_ports
@@ -284,11 +287,9 @@ class LocalGateway:
             return
         try:
             states = await list_workers(plan, self._require_driver(plan), timeout_seconds=ASK_SECONDS)
-            routed = self.placeholders.record_routable(
-                {name for name, state in states.items() if state.routable}
-            )
-            # ``record_routable`` returns a subset of the ids that it was given, so each is in ``states``.
-            in_flight = {name: max(0, states[name].in_flight or 0) for name in routed}
+            routable = count_in_flight_by_engine(states)
+            in_flight = {name: routable[name] for name in self.placeholders.record_routable(set(routable))}
+            self.further_ranks = sum(state.routable for state in states.values()) - len(routable)
             self.routed = in_flight.keys()
             self._last_answer = Confirmation(
                 in_flight, counts=count_engines(self.reports.values(), in_flight)

@@ -380,7 +380,7 @@ class GatewayMembership:
         scraper = EngineScraper(fetch_text)
         spec = node.supervisor.running_spec(placeholder_spec(unit))
         if spec.metrics_url and (driver := node.plugins.drivers.get(spec.plugin or "")):
-            await scraper.scrape({unit: ScrapeTarget(unit, spec.metrics_url, driver)})
+            await scraper.scrape({unit: ScrapeTarget(unit, spec.metrics_urls, driver)})
 
         def has_instance_ended() -> bool:
             view = node.view(unit)

@@ -299,9 +299,9 @@ def _wait_for_workers(options: dict[str, Any], admin_key: str) -> None:
             connection = http.client.HTTPSConnection(LOOPBACK, options["port"], timeout=2, context=tls)
         with contextlib.closing(connection):
             connection.request("GET", "/workers", headers={"Authorization": f"Bearer {admin_key}"})
-            return sum(
-                worker["status"] == "ready" for worker in json.load(connection.getresponse())["workers"]
-            )
+            workers = json.load(connection.getresponse())["workers"]
+        # An engine is listed once, but SMG may show each of its ranks.
+        return sum(worker["status"] == "ready" and not worker.get("dp_rank") for worker in workers)
 
     def listed_count() -> int:
         """Returns the number of workers in the discovery file; 0 if the file cannot be read."""

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+from kvtierd.gateway.ranks import rank_id
 from kvtierd.plan.engine import API_VERSION
 from kvtierd.plan.gateway import GatewayContext, GatewayLaunch, GatewayObservation, Worker, WorkerState
 from kvtierd.plan.model import FileSpec, HttpCall, StopPolicy
@@ -69,12 +70,15 @@ class SmgDriver:
     def read_workers(self, body: bytes) -> dict[str, WorkerState]:
         """Returns SMG's workers by kvtierd's id, or by URL if a worker has no such id.
 
+        A rank that SMG has found behind an engine's address gets that address and a rank's id.
         A worker whose name is taken goes by SMG's own id. Raises ``ValueError`` if the body is not SMG's list.
         """
         states: dict[str, WorkerState] = {}
         try:
             for worker in json.loads(body)["workers"]:
                 name = worker.get("labels", {}).get(_ID_LABEL, worker["url"])
+                if worker.get("dp_rank") is not None:
+                    name = rank_id(name, worker["dp_rank"])
                 removal = HttpCall(
                     method="DELETE", path=f"/workers/{quote(worker['id'], safe='')}", ok=(200, 202)
                 )
@@ -82,7 +86,7 @@ class SmgDriver:
                 states[worker["id"] if name in states else name] = WorkerState(
                     routable=worker["status"] == "ready",
                     in_flight=worker.get("load"),
-                    url=worker["url"],
+                    url=worker.get("dp_base_url") or worker["url"],
                     removal=removal,
                 )
         except (KeyError, TypeError, AttributeError) as error:
@@ -166,6 +170,8 @@ def _router_options(context: GatewayContext) -> dict[str, Any]:
         "server_key_path": settings.tls_key_file,
         "policy": settings.policy,
         "routing_key_override": settings.sticky_sessions,
+        # For SGLang. It is left out while off, or the upgrade from 0.5 would restart the gateway.
+        **({"dp_aware": True} if settings.route_to_ranks else {}),
         "pd_disaggregation": context.disaggregated,
         "enable_igw": True,  # discovery requires it
         "discovery_provider": "file",

@@ -27,6 +27,7 @@ from kvtierd.plan.gateway import Worker
 from kvtierd.plan.model import Handover
 
 MAX_COUNTS = 64  # models and roles in one confirmation
+MAX_RANK_PORTS = 256  # of one engine on one host
 
 
 def report_to_wire(report: WorkerReport) -> pb.ReportWorkersRequest:
@@ -53,6 +54,7 @@ def report_to_wire(report: WorkerReport) -> pb.ReportWorkersRequest:
             wire.bootstrap_port = worker.bootstrap_port or 0
             wire.local_only = worker.local_only
             wire.handover = worker.handover
+            wire.rank_ports.extend(worker.rank_ports)
     return request
 
 
@@ -129,6 +131,7 @@ def _worker_from_wire(wire: pb.ReportedEngine, sender: str) -> Worker:
         served_name=validate_text("served_name", wire.served_name),
         # A later release may know more kinds.
         handover=next((kind for kind in get_args(Handover) if kind == wire.handover), ""),
+        rank_ports=tuple(validate_count("ports", wire.rank_ports, MAX_RANK_PORTS)),
     )
     if not is_well_formed(worker, sender):
         raise malformed_error(f"the id or the address of worker {wire.id[:80]!r}")

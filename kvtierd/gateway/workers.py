@@ -194,7 +194,7 @@ def is_well_formed(worker: Worker, node: str) -> bool:
 
     A gateway refuses its whole list for one bad worker.
     """
-    ports = _host_and_port(worker)[1], worker.bootstrap_port or 1
+    ports = _host_and_port(worker)[1], worker.bootstrap_port or 1, *worker.rank_ports
     own_id = re.fullmatch(rf"{re.escape(node)}/[!-~]+", worker.id)
     return bool(own_id) and all(0 < port <= MAX_PORT for port in ports)
 

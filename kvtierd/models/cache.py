@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import json
+from collections.abc import Mapping
+from typing import Final
 
 from kvtierd.errors import WorkloadError
 from kvtierd.models.config import TextModel
 from kvtierd.models.layers import head_shape, latent_shape, layer_kinds, state_part_bytes
 from kvtierd.plan.model_cache import LayerSizes, ModelCache
+
+_EXPERT_COUNTS: Final = ("num_experts", "moe_num_experts", "n_routed_experts", "num_local_experts")
 
 
 def read_model_cache(config_json: str) -> ModelCache:
@@ -18,12 +22,20 @@ def read_model_cache(config_json: str) -> ModelCache:
         if not isinstance(config, dict):
             return ModelCache()
         model_type = str(config.get("model_type"))
-        if model_type.startswith(
-            "deepseek_v4"
-        ):  # also its successors, which a driver tells apart by the family
-            return ModelCache(kind="compressed", family=model_type)
-        return describe_cache(TextModel(config))
+        # Also its successors, which a driver tells apart by the family.
+        if model_type.startswith("deepseek_v4"):
+            cache = ModelCache(kind="compressed", family=model_type)
+        else:
+            cache = describe_cache(TextModel(config))
+        return cache.model_copy(update={"has_experts": _has_experts(config)})
     return ModelCache()
+
+
+def _has_experts(config: Mapping[str, object]) -> bool:
+    """Returns whether the config, or one nested in it, has a number of experts."""
+    if any(config.get(name) for name in _EXPERT_COUNTS):
+        return True
+    return any(_has_experts(value) for value in config.values() if isinstance(value, dict))
 
 
 def describe_cache(model: TextModel, *, tensor_parallel: int = 1, element_bytes: float = 2.0) -> ModelCache:

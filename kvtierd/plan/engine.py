@@ -119,6 +119,8 @@ class EngineContext(Record):
         first_prefill: For what all prefill and decode engines of this plugin must share; ``None``: there is none.
         ready_within_seconds: The operator's ``ready_within``, which replaces the launch's deadline; ``None``: not set.
         gateway_host: Where this node's gateway listens, if it serves this model. It passes some routes on without a key.
+        route_to_ranks: ``[gateway] route_to_ranks``, for a model that the gateway serves. If the gateway cannot choose a
+            data-parallel rank through the engine's one port, give each rank a port (``rank_ports``).
         earlier_ports: The ports in the last plan that this node applied, by engine name and purpose. With them a driver
             can change a default without moving the engines that exist.
     """
@@ -162,6 +164,7 @@ class EngineContext(Record):
     file_args: dict[str, Any] = Field(default_factory=dict)
     cache_by_config: ModelCache | None = None
     allows_patches: bool = True
+    route_to_ranks: bool = False
 
     @property
     def model_cache(self) -> ModelCache:
@@ -211,6 +214,10 @@ class EngineLaunch(Record):
         env: The complete environment; nothing is inherited. It is public too. Omit ``NOTIFY_SOCKET`` and ``WATCHDOG_*``.
         files: Files to write before the start. Secrets belong here, with mode ``0600``.
         extra_ports: Its TCP ports besides ``port``, by purpose. kvtierd refuses collisions between the engines of a host.
+        rank_ports: If each data-parallel rank has an HTTP server of its own: their ports by rank, beginning with ``port``.
+            kvtierd claims them, lists them in the gateway, and gives ``observe`` their metrics as one text.
+        rank_of: If it is a single data-parallel rank of a larger engine: a text that is equal for all ranks of that engine.
+            The plan warns of several on one host.
         bootstrap_port: Role prefill: the port that a gateway passes on to decode engines. List it in ``extra_ports`` too.
         handover: How a gateway gets KV from prefill to decode: ``transfer-params`` if the engines pass
             ``kv_transfer_params`` as vLLM does, ``bootstrap`` as SGLang does, or empty if it cannot.
@@ -250,6 +257,8 @@ class EngineLaunch(Record):
     patches: tuple[EnginePatch, ...] = ()
     hazards: tuple[Hazard, ...] = ()
     cost_of_model_name: str = ""
+    rank_ports: dict[int, int] = Field(default_factory=dict)
+    rank_of: str = ""
 
 
 class EmbeddingApi(Record):

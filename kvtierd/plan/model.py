@@ -200,6 +200,7 @@ class EngineTalk(Record):
     ``l3_attach`` switch L3 while it runs; both are empty when it cannot, and ``l3_fixed`` then says why.
     ``flush`` has the tiers that it can empty, joined by +; ``no_flush`` has the reason for each of the others.
     ``names_from_file`` are the names for clients, if they come from the engine's ``config`` file.
+    ``rank_urls`` has the address of each data-parallel rank, if each has a server of its own. The first is ``base_url``.
     """
 
     base_url: str | None = None
@@ -210,6 +211,7 @@ class EngineTalk(Record):
     l3_attach: tuple[HttpCall, ...] = ()
     l3_fixed: str = ""
     names_from_file: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
+    rank_urls: dict[str, str] = Field(default_factory=dict, exclude_if=lambda value: not value)
 
 
 class Resources(Record):
@@ -365,6 +367,16 @@ class UnitSpec(Record):
         # It was planned by kvtierd 0.3.0 or earlier.
         call = self.talk.generation if self.talk else None
         return str(call.body.get("model", "")) if call and call.body else ""
+
+    @property
+    def metrics_urls(self) -> tuple[str, ...]:
+        """Where an engine's metrics are: ``metrics_url``, or the same path on each rank's own server."""
+        if not self.metrics_url:
+            return ()
+        if self.talk is None or not self.talk.rank_urls:
+            return (self.metrics_url,)
+        path = self.metrics_url.removeprefix(self.talk.base_url or "")
+        return tuple(url + path for url in self.talk.rank_urls.values())
 
     def accepts(self, digest: str) -> bool:
         """Returns whether a process with this digest needs no restart: it is ``digest`` or ``earlier_digest``.
@@ -565,6 +577,8 @@ class Worker(Record):
         bootstrap_port: Where decode engines contact this prefill engine.
         local_only: Only the gateway of its own node can reach ``url``.
         served_name: The model's name in clients' requests; "" if that is not known.
+        rank_ports: If each data-parallel rank has a server of its own: their ports, the first of which is that of ``url``.
+            A gateway's driver then gets one worker for each.
     """
 
     id: str
@@ -575,6 +589,7 @@ class Worker(Record):
     local_only: bool = False
     served_name: str = Field(default="", exclude_if=lambda value: not value)
     handover: Handover = Field(default="", exclude_if=lambda value: not value)
+    rank_ports: tuple[int, ...] = Field(default=(), exclude_if=lambda value: not value)
 
 
 class GatewayPlan(Record):
@@ -611,7 +626,7 @@ _NEW_FIELDS: Final[dict[str, Any]] = {
     "fabric_memory_bytes": True,
     "tolerated_failures": True,
     "pool": {"pending_restart", "max_rank_bytes", "next_ceilings", "shares"},
-    "gateway": {"models": True, "workers": {"__all__": {"served_name", "handover"}}},
+    "gateway": {"models": True, "workers": {"__all__": {"served_name", "handover", "rank_ports"}}},
     "units": {
         "__all__": {
             "earlier_digest": True,
@@ -621,7 +636,7 @@ _NEW_FIELDS: Final[dict[str, Any]] = {
             "pool_support": True,
             "patches": True,
             "hazards": True,
-            "talk": {"names_from_file"},
+            "talk": {"names_from_file", "rank_urls"},
         }
     },
 }

@@ -7,6 +7,8 @@ import re
 from collections.abc import Mapping
 from typing import Final, Literal
 
+from pydantic import Field
+
 from kvtierd.plan.record import Record
 
 CacheKind = Literal["unknown", "full", "window", "recurrent", "compressed"]
@@ -59,11 +61,13 @@ class ModelCache(Record):
         family: The ``model_type`` of its text model. It is empty if only the name is known, which is a reason for
             caution, but for no refusal and no figure.
         sizes: For ``recurrent``, if config.json has them.
+        has_experts: Its config.json shows a mixture of experts.
     """
 
     kind: CacheKind = "unknown"
     family: str = ""
     sizes: LayerSizes | None = None
+    has_experts: bool = Field(default=False, exclude_if=lambda value: not value)
 
     @classmethod
     def from_name(cls, name: str) -> ModelCache:

@@ -41,7 +41,9 @@ class NodeContext:
         *,
         gateways: Mapping[str, GatewayDriver],
         earlier: NodePlan | None,
+        known_engine_ports: AbstractSet[int] = frozenset(),
     ) -> None:
+        self.known_engine_ports = known_engine_ports  # from an earlier pass
         self.settings = settings
         self.adjustments = adjustments
         self.inventory = inventory

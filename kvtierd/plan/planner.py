@@ -12,7 +12,13 @@ from kvtierd.plan.docker import IMAGE_CANN_HOME
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.engines.context import build_engine_context
 from kvtierd.plan.engines.environment import with_environment_and_home
-from kvtierd.plan.engines.launch import PlannedEngine, engine_unit, find_driver, plan_engine
+from kvtierd.plan.engines.launch import (
+    PlannedEngine,
+    engine_unit,
+    find_driver,
+    note_separate_ranks,
+    plan_engine,
+)
 from kvtierd.plan.engines.replica_setup import engine_setup
 from kvtierd.plan.engines.resources import engine_resources
 from kvtierd.plan.gateway import GatewayDriver
@@ -132,7 +138,12 @@ def make_plan(
     # first pass estimates them, and a second follows if the estimate was wrong.
     estimate = {e.name: _default_ranks(e) for e in settings.engine}
     plan, ranks = _run_planning_pass(context(master), estimate)
-    if ranks != estimate:
+    # The same goes for an engine's further ports, such as its ranks': MemCache's default ports may have taken one.
+    has_collision = any(refusal.code == "port.collision" for refusal in plan.refusals)
+    if has_collision:
+        engine_ports = {port for unit in plan.units if unit.kind == "engine" for port in unit.ports}
+        context = functools.partial(context, known_engine_ports=engine_ports)
+    if ranks != estimate or has_collision:
         plan, _ = _run_planning_pass(context(master), ranks)
     pool = fit_to_running(
         plan.pool,
@@ -191,7 +202,6 @@ def _run_planning_pass(
         files = []
         units = []
         node.remarks.note("pool.none", "the settings have no [pool]: the engines run without MemCache")
-    # MemCache has claimed its ports by now. Its defaults avoided the engines' HTTP ports, but not their extra_ports.
     engines, left_out = _plan_engines(node, memcache, skipped_engines)
     files += [file for engine in engines for file in engine.launch.files]
     units += [_plan_engine_unit(node, engine, pool) for engine in engines]
@@ -361,7 +371,7 @@ def _plan_memcache_conf(
         node=node.name,
         master=node.client_target,
         alias=alias_name(settings.cluster.name) if uses_alias(settings, node.version) else "",
-        engine_ports=_engine_ports(node) | _configured_gateway_ports(node),
+        engine_ports=_engine_ports(node) | node.known_engine_ports | _configured_gateway_ports(node),
     )
     return MemcacheConf(
         settings,
@@ -500,11 +510,12 @@ def _plan_engines(
             )
         unit = engine_id(engine.name)
         setting = f"[[engine]] {engine.name}: port"
-        if planned.launch.serves_http:
-            node.ports.claim(planned.context.port, unit, "HTTP API", address=engine.host, setting=setting)
+        for purpose, port in planned.http_ports.items():
+            node.ports.claim(port, unit, purpose, address=engine.host, setting=setting)
         for purpose, port in planned.launch.extra_ports.items():
             node.ports.claim(port, unit, purpose)
         engines.append(with_environment_and_home(node, planned))
+    note_separate_ranks(engines, node.remarks)
     return engines, left_out
 
 

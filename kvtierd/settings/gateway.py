@@ -33,6 +33,10 @@ class GatewaySettings(Section):
     sticky_sessions: bool = Field(
         False, description="send requests with the same X-SMG-Routing-Key header to the same engine"
     )
+    route_to_ranks: bool = Field(
+        False,
+        description="choose among the data-parallel ranks of an engine too, so that prefixes stay in their L1",
+    )
     model: str | None = Field(
         None,
         description="only the engines with this model are workers; default: all engines",

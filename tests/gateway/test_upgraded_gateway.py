@@ -4,8 +4,8 @@ import pytest
 
 from tests.compat.installed_node import UpgradedNode
 from tests.support.demo_node import kvtierctl
-from tests.support.gateway_clients import ask
-from tests.support.gateway_lab import GATEWAY, replace_gateway, wait_for_workers
+from tests.support.gateway_clients import Load, ask, errors, reference_texts
+from tests.support.gateway_lab import GATEWAY, replace_gateway, smg_process, wait_for_workers
 from tests.support.releases import BEFORE_0_3, BEFORE_0_4, RELEASES, require_mount_namespace, unpack
 from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
@@ -42,3 +42,26 @@ def test_status_names_a_launcher_without_placeholders_until_it_is_replaced(versi
         kvtierctl(node, "stop", GATEWAY)
         kvtierctl(node, "start", GATEWAY)
         assert not advises_a_stop(node)
+
+
+@pytest.mark.release
+def test_a_gateway_of_0_5_keeps_routing_and_takes_route_to_ranks_in_place(tmp_path):
+    require_mount_namespace("0.5.0")
+    node = UpgradedNode(unpack("0.5.0", tmp_path / "release"), tmp_path)
+    node.configure({"gateway": {}})
+    url = f"http://127.0.0.1:{node.read_settings()['gateway']['port']}"
+    with node:
+        wait_for_workers(node, 1)
+        with Load(url, reference_texts(url)) as load:
+            node.upgrade()
+            wait_for_workers(node, 1)
+            first_server = smg_process(node)
+            kvtierctl(node, "apply", "--wait")
+            assert smg_process(node) == first_server
+
+            node.configure({"gateway": {"route_to_ranks": True}})
+            kvtierctl(node, "apply")
+            wait_until(lambda: smg_process(node) != first_server, PATIENCE_SECONDS, "the new server")
+            load.wait_for_more(50)
+        assert errors(load.answers) == []
+        assert node.unit_pids() == node.started_as

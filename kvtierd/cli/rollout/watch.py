@@ -308,7 +308,7 @@ class RolloutWatch:
         scraper = self._scraper
         plugins = self._plugins
         targets = {
-            unit.id: ScrapeTarget(unit.id, unit.metrics_url, plugins.drivers[unit.plugin])
+            unit.id: ScrapeTarget(unit.id, unit.metrics_urls, plugins.drivers[unit.plugin])
             for unit in plan.units
             if unit.kind == "engine" and unit.metrics_url and unit.plugin in plugins.drivers
         }

@@ -805,7 +805,7 @@ class ReportWorkersRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., engines: _Optional[_Iterable[_Union[ReportedEngine, _Mapping]]] = ..., restart: _Optional[str] = ..., retired_names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReportedEngine(_message.Message):
-    __slots__ = ("unit", "instance", "listing", "reason", "id", "url", "model", "role", "bootstrap_port", "local_only", "served_name", "handover")
+    __slots__ = ("unit", "instance", "listing", "reason", "id", "url", "model", "role", "bootstrap_port", "local_only", "served_name", "handover", "rank_ports")
     UNIT_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     LISTING_FIELD_NUMBER: _ClassVar[int]
@@ -818,6 +818,7 @@ class ReportedEngine(_message.Message):
     LOCAL_ONLY_FIELD_NUMBER: _ClassVar[int]
     SERVED_NAME_FIELD_NUMBER: _ClassVar[int]
     HANDOVER_FIELD_NUMBER: _ClassVar[int]
+    RANK_PORTS_FIELD_NUMBER: _ClassVar[int]
     unit: str
     instance: str
     listing: str
@@ -830,7 +831,8 @@ class ReportedEngine(_message.Message):
     local_only: bool
     served_name: str
     handover: str
-    def __init__(self, unit: _Optional[str] = ..., instance: _Optional[str] = ..., listing: _Optional[str] = ..., reason: _Optional[str] = ..., id: _Optional[str] = ..., url: _Optional[str] = ..., model: _Optional[str] = ..., role: _Optional[str] = ..., bootstrap_port: _Optional[int] = ..., local_only: _Optional[bool] = ..., served_name: _Optional[str] = ..., handover: _Optional[str] = ...) -> None: ...
+    rank_ports: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, unit: _Optional[str] = ..., instance: _Optional[str] = ..., listing: _Optional[str] = ..., reason: _Optional[str] = ..., id: _Optional[str] = ..., url: _Optional[str] = ..., model: _Optional[str] = ..., role: _Optional[str] = ..., bootstrap_port: _Optional[int] = ..., local_only: _Optional[bool] = ..., served_name: _Optional[str] = ..., handover: _Optional[str] = ..., rank_ports: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReportWorkersReply(_message.Message):
     __slots__ = ("routed", "excluded", "running", "problem", "turn", "counts", "traffic")

@@ -60,6 +60,7 @@ def build_engine_context(
         first_prefill=_first_prefill(node, engine.plugin),
         ready_within_seconds=engine.ready_within,
         gateway_host=_gateway_host(node, engine),
+        route_to_ranks=_routes_to_ranks(node, engine),
         earlier_ports=_earlier_ports(node),
         profile=profile,
     )
@@ -82,6 +83,12 @@ def _gateway_host(node: NodeContext, engine: EngineSettings) -> str | None:
     if gateway is None or node.name not in (gateway.nodes or (node.name,)):
         return None
     return gateway.host if gateway.model in {None, engine.model} else None
+
+
+def _routes_to_ranks(node: NodeContext, engine: EngineSettings) -> bool:
+    """Returns whether a gateway, on any node, is to choose among the engine's data-parallel ranks."""
+    gateway = node.settings.gateway
+    return gateway is not None and gateway.route_to_ranks and gateway.model in {None, engine.model}
 
 
 def _first_prefill(node: NodeContext, plugin: str) -> PrefillEngine | None:

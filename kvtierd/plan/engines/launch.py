@@ -7,10 +7,12 @@ No deadline is enforced here: ``kvtierd.node.planning.inputs`` gives the planner
 
 from __future__ import annotations
 
+import collections
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from kvtierd.base.foreign import describe_exception
+from kvtierd.base.wording import join_names
 from kvtierd.plan.docker import container_env, docker_argv, docker_client_env
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineLaunch
 from kvtierd.plan.engine_profile import EngineProfile, argument_problems
@@ -35,6 +37,7 @@ from kvtierd.plan.model import (
     UnitSpec,
 )
 from kvtierd.plan.model_cache import PoolSupport
+from kvtierd.plan.network.addresses import local_address
 from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.plan.units import engine_id
@@ -119,6 +122,14 @@ class PlannedEngine:
     home: str | None = None
     workdir: str | None = None
 
+    @property
+    def http_ports(self) -> dict[str, int]:
+        """The ports of its HTTP servers by purpose; the first is ``context.port``."""
+        if not self.launch.serves_http:
+            return {}
+        further_ranks = list(self.launch.rank_ports.items())[1:]
+        return {"HTTP API": self.context.port} | {f"HTTP API of rank {r}": port for r, port in further_ranks}
+
 
 def plan_engine(
     driver: EngineDriver, engine: EngineSettings, context: EngineContext, remarks: Remarks
@@ -187,6 +198,21 @@ def _note_pool_support(name: str, support: PoolSupport, remarks: Remarks) -> Non
         )
 
 
+def note_separate_ranks(engines: Sequence[PlannedEngine], remarks: Remarks) -> None:
+    """Adds a note for engines of this node that are data-parallel ranks of the same engine."""
+    names_by_engine = collections.defaultdict(list)
+    for planned in engines:
+        if planned.launch.rank_of:
+            names_by_engine[planned.launch.rank_of].append(planned.settings.name)
+    for names in names_by_engine.values():
+        if len(names) > 1:
+            remarks.note(
+                "engine.separate-ranks",
+                f"engines {join_names(names)} are data-parallel ranks of one model. kvtierd restarts each alone, but"
+                ' ranks connect only at their start; make them one [[engine]], as in docs/engines.md, "Data-parallel ranks"',
+            )
+
+
 def note_driver_fault(engine: EngineSettings, error: Exception, remarks: Remarks) -> None:
     """Adds a note that the engine is left out because its driver raised this error.
 
@@ -236,6 +262,10 @@ def _plan_http_calls(driver: EngineDriver, context: EngineContext, launch: Engin
         l3_detach=detach,
         l3_fixed=fixed,
         names_from_file=names,
+        rank_urls={
+            str(rank): f"http://{local_address(context.host, port)}"
+            for rank, port in launch.rank_ports.items()
+        },
     )
 
 
@@ -325,7 +355,7 @@ def engine_unit(
         files=tuple(filter(None, (planned.context.local_conf_path, *(f.path for f in files)))),
         secret_files=tuple(f.path for f in files if f.secret),
         after=after,
-        ports=(*((planned.context.port,) if launch.serves_http else ()), *launch.extra_ports.values()),
+        ports=(*planned.http_ports.values(), *launch.extra_ports.values()),
         namespace=toolchain.namespace,
         readiness=launch.readiness.model_copy(
             update={} if engine.ready_within is None else {"deadline_seconds": engine.ready_within}

@@ -231,6 +231,7 @@ def _plan_workers(
             local_only=local_only,
             served_name=name,
             handover=planned.launch.handover,
+            rank_ports=tuple(planned.launch.rank_ports.values()),
         )
     return GatewayPlan(
         driver=settings.plugin,

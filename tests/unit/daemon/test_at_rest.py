@@ -111,7 +111,7 @@ async def test_only_changed_metrics_are_parsed():
     )
     scraper = EngineScraper(mock.AsyncMock(side_effect="1112"))
     for running in (1, 1, 1, 2):
-        await scraper.scrape({"a": ScrapeTarget("a", "", driver)})
+        await scraper.scrape({"a": ScrapeTarget("a", ("",), driver)})
         assert scraper.samples["a"].observation.running == running
     assert driver.observe.call_count == 2
 
@@ -124,7 +124,7 @@ async def test_a_change_of_metrics_that_the_driver_ignores_is_not_parsed(ignored
     )
     scraper = EngineScraper(mock.AsyncMock(side_effect=texts))
     for _ in texts:
-        await scraper.scrape({"a": ScrapeTarget("a", "", driver)})
+        await scraper.scrape({"a": ScrapeTarget("a", ("",), driver)})
     assert driver.observe.call_args_list == [mock.call(texts[index]) for index in parsed]
 
 

@@ -16,7 +16,7 @@ class Driver:
 
 
 def target(name, answer):
-    return ScrapeTarget(name, f"http://{name}/metrics", Driver(answer))
+    return ScrapeTarget(name, (f"http://{name}/metrics",), Driver(answer))
 
 
 async def test_a_broken_driver_or_engine_costs_only_itself():
@@ -58,7 +58,7 @@ async def test_a_driver_that_hangs_costs_one_thread_and_only_its_engine(monkeypa
 
     observer = EngineScraper(fetch)
     targets = {
-        "hangs": ScrapeTarget("hangs", "http://x", Hangs()),
+        "hangs": ScrapeTarget("hangs", ("http://x",), Hangs()),
         "good": target("good", EngineObservation(running=1)),
     }
     with monkeypatch.context() as patch:
@@ -102,3 +102,22 @@ def test_only_samples_keeps_exactly_the_named_ones():
     )
     assert only_samples(text, {"a_total", "c"}) == 'a_total{x="1 2"} 3\na_total 4\nc{le="+Inf"} 7\n'
     assert only_samples("<html>no</html>", {"a"}) == ""
+
+
+async def test_the_servers_of_an_engines_ranks_are_read_together_or_not_at_all():
+    texts = {"rank-0": "1", "rank-1": "2"}
+
+    async def fetch(url):
+        if url not in texts:
+            raise ConnectionRefusedError("nobody there")
+        return texts[url]
+
+    class Summing:
+        def observe(self, text):
+            return EngineObservation(running=sum(map(int, text.split())))
+
+    scraper = EngineScraper(fetch)
+    await scraper.scrape({"e": ScrapeTarget("e", tuple(texts), Summing())})
+    assert (await scraper.observe_now("e")).running == 3
+    del texts["rank-1"]
+    assert await scraper.observe_now("e") is None  # a drain must not take the other rank for all

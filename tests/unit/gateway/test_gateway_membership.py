@@ -8,9 +8,11 @@ import pytest
 
 from kvtierd.base import tasks
 from kvtierd.cluster.peers.link import PeerLink
+from kvtierd.errors import ClusterError
 from kvtierd.gateway import local as local_gateway
 from kvtierd.gateway import membership as gateway
 from kvtierd.gateway.smg import SmgDriver
+from kvtierd.gateway.wire import report_from_wire, report_to_wire
 from kvtierd.gateway.workers import EngineEntry, WorkerReport
 from kvtierd.node.restart_queue import Restart
 from kvtierd.plan.gateway import GatewayPlan, Worker, WorkerState
@@ -251,3 +253,34 @@ async def test_a_plugins_gateway_has_the_daemons_placeholders_from_its_start(lab
     assert len(lab.written()) == 1
     assert lab.gateway.local.why_not_start() is None
     launcher.assert_not_called()
+
+
+async def test_an_engine_with_a_port_for_each_rank_is_one_and_leaves_with_all(lab):
+    plan = lab.node.plan.gateway
+    with_ranks = plan.workers[A].model_copy(update={"rank_ports": (1, 2, 3)})
+    change_plan(lab.node, gateway=plan.model_copy(update={"workers": plan.workers | {A: with_ranks}}))
+    lab.node.supervisor.show(A, run="2")
+    await lab.reach("in", "in")
+    await until(lambda: lab.gateway.local.further_ranks == 2)
+    urls = [worker["url"] for worker in json.loads(lab.file.read_text())["workers"]]
+    assert urls == [f"http://{A}:1", f"http://{A}:2", f"http://{A}:3", f"http://{B}:1"]
+
+    *_, last_rank, other_engine = lab.written()
+    lab.frozen = [last_rank, other_engine]
+    with lab.gateway.withdraw_temporarily(A):
+        await lab.reach("leaving", "in")
+        await until(lambda: lab.written() == [other_engine])
+        lab.frozen = None
+        await lab.reach("out", "in")
+
+
+def test_a_peer_learns_the_ranks_ports_and_refuses_one_that_is_none():
+    def send(*ports):
+        worker = Worker(id="b/e/1", url="http://far:8000", rank_ports=ports)
+        request = report_to_wire(WorkerReport((EngineEntry("e", "1", worker, "in"),)))
+        request.sender = "b"
+        return report_from_wire(request).engines[0].worker
+
+    assert send(8000, 8001).rank_ports == (8000, 8001)
+    with pytest.raises(ClusterError):
+        send(8000, 70000)

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from kvtierd.gateway.ranks import count_in_flight_by_engine
 from kvtierd.gateway.smg import SmgDriver
 
 
@@ -25,3 +26,15 @@ def test_a_worker_cannot_hide_behind_the_labels_of_another():
 def test_another_shape_is_a_value_error(body):
     with pytest.raises(ValueError, match="not SMG's list"):
         SmgDriver().read_workers(body)
+
+
+def test_the_ranks_behind_one_address_are_one_engine_at_that_address():
+    url = "http://10.0.0.1:8000"
+    listed = [
+        {"id": str(rank), "labels": {"smg.ai/discovery-id": "a/one"}, "status": "ready", "load": 2 + rank}
+        | {"url": f"{url}@{rank}", "dp_base_url": url, "dp_rank": rank}
+        for rank in range(2)
+    ]
+    states = SmgDriver().read_workers(json.dumps({"workers": listed}).encode())
+    assert {state.url for state in states.values()} == {url}
+    assert count_in_flight_by_engine(states) == {"a/one": 5}

@@ -7,10 +7,9 @@ from typing import Any, Final
 
 from kvtierd.plugin_api import Remarks
 from kvtierd_vllm.arguments import read_count
-from kvtierd_vllm.hosts import API_SERVERS_OPTION, has_one_server_per_rank
+from kvtierd_vllm.hosts import API_SERVERS_OPTION, MULTI_PORT_OPTION, has_one_server_per_rank
 
 _LORA_UPDATES: Final = "VLLM_ALLOW_RUNTIME_LORA_UPDATING"  # vllm serve refuses it with several servers
-_MULTI_PORT: Final = "data-parallel-multi-port-external-lb"
 
 
 def default_api_servers(args_by_name: Mapping[str, Any], env: Mapping[str, str]) -> int:
@@ -20,7 +19,7 @@ def default_api_servers(args_by_name: Mapping[str, Any], env: Mapping[str, str])
     """
     has_only_one = (
         has_one_server_per_rank(args_by_name)
-        or args_by_name.get(_MULTI_PORT)
+        or args_by_name.get(MULTI_PORT_OPTION)
         or args_by_name.get("enable-elastic-ep")
         or _is_variable_true(env, "VLLM_USE_RUST_FRONTEND")
         or loads_adapters_at_run_time(env)
@@ -49,7 +48,7 @@ def decide_vllm_serve(args_by_name: Mapping[str, Any], env: Mapping[str, str], r
             "engine.api-servers",
             f"it runs one API server; for one per data-parallel rank, write {API_SERVERS_OPTION} = {default} in args",
         )
-    return wants_several or args_by_name.get(_MULTI_PORT) is True
+    return wants_several or args_by_name.get(MULTI_PORT_OPTION) is True
 
 
 def loads_adapters_at_run_time(env: Mapping[str, str]) -> bool:

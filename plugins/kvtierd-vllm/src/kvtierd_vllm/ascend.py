@@ -63,6 +63,12 @@ from kvtierd_vllm.pool_faults import (
     with_safe_loads,
 )
 from kvtierd_vllm.pool_use import decide_pool_use, find_option_obstacle
+from kvtierd_vllm.rank_servers import (
+    identify_whole_engine,
+    list_rank_ports,
+    list_supervisor_ports,
+    with_rank_servers,
+)
 from kvtierd_vllm.serving import (
     DEV_MODE,
     VllmServer,
@@ -135,6 +141,7 @@ class VllmAscendDriver(VllmServer):
         An engine that uses the pool may also get the load guard, the logprobs patch and a link in place of its model.
         """
         remarks = Remarks()
+        context = with_rank_servers(context, remarks)
         args_by_name = with_canonical_names(context.args)
         form = choose_form(context.version, remarks)
         options = with_identity(read_options(args_by_name.get(OPTIONS_KEY), remarks))
@@ -207,7 +214,7 @@ class VllmAscendDriver(VllmServer):
         separates_keys = IDENTITY_MARK in " ".join(argv) or not uses_pool_itself
         if has_path_in_keys and why_path_is_kept and not separates_keys:
             note_kept_path(context, why_path_is_kept, remarks)
-        ports = dict(placement.ports)
+        ports = {**placement.ports, **list_supervisor_ports(context)}
         if context.role != "both":
             ports[KV_PORT_PURPOSE] = kv_port(context, options)
             if options.kv_port:  # the default is another for each engine, and is read back from here
@@ -219,6 +226,8 @@ class VllmAscendDriver(VllmServer):
             extra_ports=ports,
             handover=handover(context, options),
             serves_http=not placement.headless,
+            rank_ports=list_rank_ports(context),
+            rank_of=identify_whole_engine(args_by_name),
             clients=workers if uses_pool_itself else 0,
             on_failed_load=on_failed_load,
             hazards=hazards,

@@ -29,6 +29,12 @@ from kvtierd_vllm.connector.options import Options
 from kvtierd_vllm.hosts import follower_readiness, place_part
 from kvtierd_vllm.kv_inputs import kv_inputs
 from kvtierd_vllm.pool_use import decide_pool_use
+from kvtierd_vllm.rank_servers import (
+    identify_whole_engine,
+    list_rank_ports,
+    list_supervisor_ports,
+    with_rank_servers,
+)
 from kvtierd_vllm.serving import (
     DEV_MODE,
     VllmServer,
@@ -66,6 +72,7 @@ class VllmCpuDriver(VllmServer):
 
     def launch(self, context: EngineContext) -> EngineLaunch:
         remarks = Remarks()
+        context = with_rank_servers(context, remarks)
         args_by_name = with_canonical_names(context.args)
         self._check_version(context.version, remarks)
         check_env(context, remarks)
@@ -110,8 +117,10 @@ class VllmCpuDriver(VllmServer):
             clients=1 if uses_pool else 0,
             on_failed_load="recomputes",
             kv_inputs=kv_inputs(context),
-            extra_ports=dict(placement.ports),
+            extra_ports={**placement.ports, **list_supervisor_ports(context)},
             serves_http=not placement.headless,
+            rank_ports=list_rank_ports(context),
+            rank_of=identify_whole_engine(args_by_name),
             readiness=follower_readiness(placement, readiness.deadline_seconds)
             if placement.headless
             else readiness,

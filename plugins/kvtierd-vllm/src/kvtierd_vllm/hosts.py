@@ -19,9 +19,13 @@ DEFAULT_MASTER_PORT: Final = 29501  # vLLM's
 RPC_PORT_OPTION: Final = "data-parallel-rpc-port"
 API_SERVERS_OPTION: Final = "api-server-count"
 WORKER_OPTIONS: Final = ("tensor-parallel-size", "pipeline-parallel-size", "prefill-context-parallel-size")
-_ADDRESS: Final = "data-parallel-address"
-_RANK: Final = "data-parallel-rank"
-_START_RANK: Final = "data-parallel-start-rank"
+SIZE_OPTION: Final = "data-parallel-size"
+LOCAL_SIZE_OPTION: Final = "data-parallel-size-local"
+HYBRID_OPTION: Final = "data-parallel-hybrid-lb"
+MULTI_PORT_OPTION: Final = "data-parallel-multi-port-external-lb"
+ADDRESS_OPTION: Final = "data-parallel-address"
+RANK_OPTION: Final = "data-parallel-rank"
+START_RANK_OPTION: Final = "data-parallel-start-rank"
 # A follower's first line of output once it has done its part of the start.
 _CORE_READY: Final = "init engine (profile, create kv cache, warmup model) took"  # vLLM 0.11 and later
 _WORKERS_LAUNCHED: Final = "headless multiproc executor"
@@ -58,12 +62,10 @@ def count_workers(args_by_name: Mapping[str, Any], remarks: Remarks) -> int | No
     Returns ``None`` with Ray, or with a ``config`` file and no parallel size. An invalid size adds a refusal.
     """
     per_rank = math.prod(read_count(args_by_name, name, remarks) for name in WORKER_OPTIONS)
-    size = read_count(args_by_name, "data-parallel-size", remarks)
+    size = read_count(args_by_name, SIZE_OPTION, remarks)
     hosts = read_count(args_by_name, "nnodes", remarks)
-    in_file = "config" in args_by_name and args_by_name.keys().isdisjoint(
-        {*WORKER_OPTIONS, "data-parallel-size"}
-    )
-    if in_file or _uses_ray(args_by_name):
+    in_file = "config" in args_by_name and args_by_name.keys().isdisjoint({*WORKER_OPTIONS, SIZE_OPTION})
+    if in_file or uses_ray(args_by_name):
         return None
     if hosts > 1:
         return max(1, per_rank * size // hosts)
@@ -72,16 +74,16 @@ def count_workers(args_by_name: Mapping[str, Any], remarks: Remarks) -> int | No
 
 def ray_spans_hosts(context: EngineContext, args_by_name: Mapping[str, Any]) -> bool:
     """Returns whether Ray starts workers on other hosts, for lack of devices here or for remote ranks."""
-    if not _uses_ray(args_by_name):
+    if not uses_ray(args_by_name):
         return False
     per_rank = math.prod(read_count(args_by_name, name, Remarks()) for name in WORKER_OPTIONS)
-    size = read_count(args_by_name, "data-parallel-size", Remarks())
+    size = read_count(args_by_name, SIZE_OPTION, Remarks())
     local = count_local_ranks(args_by_name, size, Remarks())
     starts_remote_ranks = args_by_name.get("data-parallel-backend") == "ray" and local < size
     return starts_remote_ranks or per_rank * local > len(context.devices)
 
 
-def _uses_ray(args_by_name: Mapping[str, Any]) -> bool:
+def uses_ray(args_by_name: Mapping[str, Any]) -> bool:
     return "ray" in (
         args_by_name.get("distributed-executor-backend"),
         args_by_name.get("data-parallel-backend"),
@@ -96,7 +98,7 @@ def place_part(context: EngineContext, args_by_name: Mapping[str, Any], remarks:
     """
     workers = count_workers(args_by_name, remarks)
     # A fresh Remarks() discards refusals, so that what count_workers has refused is not reported twice.
-    size = read_count(args_by_name, "data-parallel-size", Remarks())
+    size = read_count(args_by_name, SIZE_OPTION, Remarks())
     local = count_local_ranks(args_by_name, size, Remarks())
     if read_count(args_by_name, "nnodes", Remarks()) > 1:
         placement = _place_by_nnodes(context, args_by_name, size, remarks)
@@ -109,7 +111,9 @@ def place_part(context: EngineContext, args_by_name: Mapping[str, Any], remarks:
         )
         # As words of their own, these two options would tell kvtierd that the engine spans hosts.
         joined = {
-            name: f"--{name}={args_by_name[name]}" for name in (_ADDRESS, "node-rank") if name in args_by_name
+            name: f"--{name}={args_by_name[name]}"
+            for name in (ADDRESS_OPTION, "node-rank")
+            if name in args_by_name
         }
         return PartPlacement(workers, env=links, argv=tuple(joined.values()), handled=frozenset(joined))
     # A headless node has no API servers to count: vLLM refuses the option there.
@@ -125,16 +129,16 @@ def follower_readiness(placement: PartPlacement, deadline_seconds: float) -> Rea
 
 def has_one_server_per_rank(args_by_name: Mapping[str, Any]) -> bool:
     """Returns whether each data-parallel rank is a process with its own API server."""
-    return _RANK in args_by_name or args_by_name.get("data-parallel-external-lb") is True
+    return RANK_OPTION in args_by_name or args_by_name.get("data-parallel-external-lb") is True
 
 
 def _has_server_on_each_host(args_by_name: Mapping[str, Any]) -> bool:
     """Returns whether a load balancer in front of the engine wants an API server on each host."""
-    switches = ("data-parallel-hybrid-lb", "data-parallel-multi-port-external-lb")
+    switches = (HYBRID_OPTION, MULTI_PORT_OPTION)
     # vLLM takes a start rank without --headless for the hybrid mode.
     return (
         has_one_server_per_rank(args_by_name)
-        or _START_RANK in args_by_name
+        or START_RANK_OPTION in args_by_name
         or any(args_by_name.get(s) is True for s in switches)
     )
 
@@ -142,7 +146,7 @@ def _has_server_on_each_host(args_by_name: Mapping[str, Any]) -> bool:
 def count_local_ranks(args_by_name: Mapping[str, Any], size: int, remarks: Remarks) -> int:
     """Returns the number of data-parallel ranks on each host, out of ``size`` in all."""
     default = 1 if has_one_server_per_rank(args_by_name) else size
-    return read_count(args_by_name, "data-parallel-size-local", remarks, default=default, minimum=0)
+    return read_count(args_by_name, LOCAL_SIZE_OPTION, remarks, default=default, minimum=0)
 
 
 def _place_by_data_parallelism(
@@ -151,20 +155,20 @@ def _place_by_data_parallelism(
     """Returns the placement of a part with ``local`` of ``size`` ranks. Refuses sizes that do not fit the nodes."""
     nodes = len(context.nodes) or 1
     per_rank = has_one_server_per_rank(args_by_name)
-    rank_option = _RANK if per_rank else _START_RANK
+    rank_option = RANK_OPTION if per_rank else START_RANK_OPTION
     # With a rank or the head's address written, the other parts may be in other settings.
-    if local * nodes != size and rank_option not in args_by_name and _ADDRESS not in args_by_name:
+    if local * nodes != size and rank_option not in args_by_name and ADDRESS_OPTION not in args_by_name:
         remarks.refuse(
             "engine.data-parallel",
             f"data-parallel-size is {size}, but {nodes} node(s) with data-parallel-size-local {local} are {local * nodes}",
-            f"make data-parallel-size the sum over the engine's nodes, or write {_ADDRESS} and {rank_option}",
+            f"make data-parallel-size the sum over the engine's nodes, or write {ADDRESS_OPTION} and {rank_option}",
         )
     rank = read_count(args_by_name, rank_option, remarks, default=context.node_index * local, minimum=0)
     derived = _headless_argv(args_by_name, is_follower=context.node_index > 0)
     if rank_option not in args_by_name and (rank or _has_server_on_each_host(args_by_name)):
         derived += [f"--{rank_option}", str(rank)]
-    if _ADDRESS not in args_by_name:
-        derived += [f"--{_ADDRESS}", _head_address(context, _ADDRESS, remarks)]
+    if ADDRESS_OPTION not in args_by_name:
+        derived += [f"--{ADDRESS_OPTION}", _head_address(context, ADDRESS_OPTION, remarks)]
     port = _read_port(args_by_name, RPC_PORT_OPTION, DEFAULT_RPC_PORT, remarks)
     headless = "--headless" in derived
     return PartPlacement(

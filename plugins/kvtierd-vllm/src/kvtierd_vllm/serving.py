@@ -27,6 +27,7 @@ from kvtierd_vllm.arguments import read_count, with_canonical_names
 from kvtierd_vllm.hosts import place_part
 from kvtierd_vllm.load_lines import read_failed_load
 from kvtierd_vllm.metrics import read_metrics
+from kvtierd_vllm.rank_servers import list_rank_ports, with_rank_servers
 from kvtierd_vllm.records import before_client_text
 
 DEV_MODE: Final = "VLLM_SERVER_DEV_MODE"
@@ -64,11 +65,9 @@ class VllmServer:
 
     def metrics_url(self, context: EngineContext) -> str | None:
         """Returns the URL of /metrics; ``None`` on a headless part, which has no HTTP server."""
-        return (
-            None
-            if place_part(context, with_canonical_names(context.args), Remarks()).headless
-            else f"{context.url}/metrics"
-        )
+        context = with_rank_servers(context, Remarks())
+        placement = place_part(context, with_canonical_names(context.args), Remarks())
+        return None if placement.headless else f"{context.url}/metrics"
 
     def observe(self, metrics_text: str) -> EngineObservation:
         return read_metrics(metrics_text)
@@ -162,9 +161,14 @@ class VllmServer:
         raise ValueError("vLLM's KV connector is there from start to end; change the settings and restart it")
 
     def readiness(self, context: EngineContext) -> Readiness:
-        """Returns a probe of /health, which answers 200 once the model is loaded and the engine's processes live."""
+        """Returns a probe of /health, which answers 200 once the model is loaded and the engine's processes live.
+
+        If each rank has a server, each gets one.
+        """
+        ports = list_rank_ports(context).values() or (context.port,)
+        urls = (context.model_copy(update={"port": port}).url for port in ports)
         return Readiness(
-            probes=(HttpProbe(url=f"{context.url}/health"),),
+            probes=tuple(HttpProbe(url=f"{url}/health") for url in urls),
             deadline_seconds=self.ready_seconds,
             interval_seconds=1.0,
             timeout_seconds=5.0,
