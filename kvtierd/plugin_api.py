@@ -58,6 +58,7 @@ from kvtierd.plan.engine import (
     read_samples,
 )
 from kvtierd.plan.engine_start import StartFacts
+from kvtierd.plan.entry_points import entry_point_files
 from kvtierd.plan.environment import MAX_HASH_SEED, SEARCH_PATHS, check_hash_seed, is_hash_seed, merge_env
 from kvtierd.plan.gateway import (
     GatewayContext,
@@ -159,6 +160,7 @@ __all__ = [
     "check_hash_seed",
     "check_sglang_storage",
     "detect_series",
+    "entry_point_files",
     "fail",
     "hookimpl",
     "interface_env",

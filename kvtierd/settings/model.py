@@ -56,8 +56,8 @@ class NodeSettings(Section):
     )
     patch_engines: bool = Field(
         True,
-        description="lets drivers mend known faults of an engine with the pool, through files in its work directory;"
-        " false: upstream's code runs unchanged",
+        description="lets drivers mend known faults of an engine with the pool or the gateway, through files in its"
+        " work directory; false: upstream's code runs unchanged",
         examples=[False],
     )
 

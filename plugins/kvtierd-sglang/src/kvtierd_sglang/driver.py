@@ -35,6 +35,7 @@ from kvtierd.plugin_api import (
     TierTokens,
     check_hash_seed,
     interface_env,
+    merge_env,
     recorded_profile,
     version_of,
 )
@@ -45,6 +46,7 @@ from kvtierd_sglang.flags import BACKEND_FLAG, SglangOptions, read_options, rend
 from kvtierd_sglang.importing import import_command
 from kvtierd_sglang.kv_inputs import kv_inputs
 from kvtierd_sglang.model_support import SINGLE_CACHE_FLAG, judge_model
+from kvtierd_sglang.patch_plan import patch_directory, patch_files, plan_patch
 from kvtierd_sglang.pool_use import why_not_pool
 from kvtierd_sglang.sizing import count_ranks, size_l2
 from kvtierd_sglang.storage import (
@@ -162,11 +164,18 @@ class SglangDriver:
         argv += options.arguments()
         probes = self._plan_probes(context, options, remarks, serves_http=serves_http)
         self._add_notes(context, options, tiers, remarks)
-        has_single_cache = _with_config_file_flags(context, options).is_on(SINGLE_CACHE_FLAG)
+        options_in_effect = _with_config_file_flags(context, options)
+        has_single_cache = options_in_effect.is_on(SINGLE_CACHE_FLAG)
+        env = hosts_env | store_env | self._build_env(context, tiers, remarks)
+        patch = plan_patch(context, options_in_effect, remarks) if serves_http else None
+        if patch is not None:
+            files += patch_files(context)
+            env = merge_env(env, {"PYTHONPATH": patch_directory(context)})
         return EngineLaunch(
             argv=tuple(argv),
-            env=hosts_env | store_env | self._build_env(context, tiers, remarks),
+            env=env,
             files=tuple(files),
+            patches=(patch,) if patch is not None else (),
             extra_ports=ports,
             bootstrap_port=ports.get(_BOOTSTRAP_PURPOSE),
             handover="" if context.role == "both" else "bootstrap",

@@ -9,7 +9,7 @@ from __future__ import annotations
 from importlib import resources
 from typing import Final
 
-from kvtierd.plugin_api import EngineContext, EnginePatch, FileSpec, Remarks
+from kvtierd.plugin_api import EngineContext, EnginePatch, FileSpec, Remarks, entry_point_files
 from kvtierd_vllm.arguments import options_in_effect
 from kvtierd_vllm.forms import parse_major_minor
 from kvtierd_vllm.logprobs_patch import MARKER_NAME
@@ -48,15 +48,7 @@ def patch_directory(context: EngineContext) -> str:
 
 def patch_files(context: EngineContext) -> tuple[FileSpec, ...]:
     """Returns a copy of the patch, with the metadata of an installed package."""
-    metadata = f"{PLUGIN_NAME}-1.dist-info"
-    contents = {
-        f"{PLUGIN_NAME}.py": _SOURCE,
-        f"{metadata}/METADATA": f"Metadata-Version: 2.1\nName: {PLUGIN_NAME}\nVersion: 1\n",
-        f"{metadata}/entry_points.txt": f"[vllm.general_plugins]\n{PLUGIN_NAME} = {PLUGIN_NAME}:register\n",
-    }
-    return tuple(
-        FileSpec(path=f"{patch_directory(context)}/{name}", content=text) for name, text in contents.items()
-    )
+    return entry_point_files(patch_directory(context), PLUGIN_NAME, _SOURCE, group="vllm.general_plugins")
 
 
 def _may_have_logprobs_fault(context: EngineContext) -> bool:
