@@ -315,7 +315,8 @@ def _next_step_lines(result: ImportResult, written: Sequence[str]) -> Iterator[s
     # These come first, since stopping a unit can remove its container.
     yield from _keep_container_lines(result)
     others = ", its container and its MetaService" if result.tables["pool"] else " and its container"
-    if commands := sorted({engine.found.disable_command for engine in result.engines} - {""}):
+    all_found = [found for engine in result.engines for found in engine.found.with_further_ranks()]
+    if commands := sorted({found.disable_command for found in all_found} - {""}):
         yield "Disable the old unit, or systemd starts its engine again and it takes the cards:"
         yield from (f"  {command}" for command in commands)
         yield f"Stop what is left of the old engine{others}. Then:"
@@ -333,9 +334,10 @@ def _keep_container_lines(result: ImportResult) -> Iterator[str]:
     """Yields the commands with which each old container outlasts its stop, and stays stopped."""
     client = result.tables["node"].get("container_client", "docker")
     engine_by_container = {
-        shlex.quote(engine.found.container.value("name") or "CONTAINER"): engine.table["name"]
+        shlex.quote(found.container.value("name") or "CONTAINER"): engine.table["name"]
         for engine in result.engines
-        if engine.found.container
+        for found in engine.found.with_further_ranks()
+        if found.container
     }
     if engine_by_container:
         yield "Do not remove the old container. Before you stop it:"

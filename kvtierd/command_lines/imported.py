@@ -18,6 +18,8 @@ class EngineCommand(Record):
             the path as it is written. The file of a variable ``*_CONFIG_PATH`` is there as ``@FILE`` too.
         secret_stem: How the names of files for its secrets begin: an absolute path without an extension.
         keep_store: If its L3 is another store than MemCache, it is to keep that and get no pool.
+        local_ranks: Above 1, the command starts the first of that many data-parallel ranks on this host. The settings are
+            to start them all; ``workers`` and ``device_indexes`` stay those of one.
     """
 
     argv: tuple[str, ...]
@@ -25,6 +27,7 @@ class EngineCommand(Record):
     files: dict[str, str] = Field(default_factory=dict)
     secret_stem: str = "/engine"  # noqa: S105 - a path
     keep_store: bool = False
+    local_ranks: int = 1
 
 
 class ImportedEngine(Record):
@@ -43,6 +46,8 @@ class ImportedEngine(Record):
         reasons: Why the planned command differs in an option or variable, by the beginning of its name.
         remarks: What else the operator should know.
         device_indexes: The places of its devices among those that it sees, if they are not the first ones.
+        rank_of, rank: If it is a single data-parallel rank: a text that is equal for all ranks of that engine, and its
+            number. Such commands are joined; see ``EngineCommand.local_ranks``.
     """
 
     settings: dict[str, Any]
@@ -57,3 +62,5 @@ class ImportedEngine(Record):
     reasons: dict[str, str] = Field(default_factory=dict)
     remarks: tuple[str, ...] = ()
     device_indexes: tuple[int, ...] = ()
+    rank_of: str = ""
+    rank: int = 0

@@ -7,7 +7,7 @@ import functools
 import itertools
 import posixpath
 import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -49,6 +49,7 @@ class EngineTable:
         secrets: Its ``args`` and ``env`` with secrets, which are not in ``table``.
         secret_files: The content of the files that ``table`` names, by path.
         dies: The driver's numbers of all dies in its old container; ``None`` if no container limited them.
+        rank_ports: The old ports of the data-parallel ranks from which it is joined.
     """
 
     found: FoundEngine
@@ -58,6 +59,7 @@ class EngineTable:
     secret_files: dict[str, str]
     remarks: list[str]
     dies: list[int] | None
+    rank_ports: list[int] = dataclasses.field(default_factory=list)
 
 
 def read_engine_file(engine: FoundEngine, mounts: Collection[str], path: str) -> str | None:
@@ -99,7 +101,9 @@ def build_engine_table(
         mounts = container.get("mounts", ())
         paths = RelativePathResolver(engine, functools.partial(_is_readable_file, engine, mounts), remarks)
         command = _load_engine_command(engine, mounts, paths)
-        command = command.model_copy(update={"keep_store": keep_store})
+        command = command.model_copy(
+            update={"keep_store": keep_store, "local_ranks": 1 + len(engine.further_ranks)}
+        )
         # The driver is asked twice: its first answer gives the name, which the files for secrets carry.
         plugin, first = next(_convert_with_drivers(command, drivers))
         name = _choose_engine_name(first, taken_names)
@@ -146,7 +150,21 @@ def build_engine_table(
         names = ", ".join(key for values in secrets.values() for key in values)
         remarks.append(f"{names}: kept in a file of mode 0600, but systemctl show gives it to every user")
 
-    return EngineTable(engine, imported, table, secrets, secret_files, [*remarks, *imported.remarks], dies)
+    built = EngineTable(engine, imported, table, secrets, secret_files, [*remarks, *imported.remarks], dies)
+    if engine.further_ranks:
+        _add_ranks(
+            built, [build_engine_table(rank, drivers, (), secret_directory) for rank in engine.further_ranks]
+        )
+    return built
+
+
+def _add_ranks(first: EngineTable, further: Sequence[EngineTable]) -> None:
+    """Gives the first rank's table the cards of the further ranks, and records the ports of all."""
+    ranks = (first, *further)
+    first.rank_ports = [rank.table["port"] for rank in ranks]
+    first.table["devices"] = sorted(device for rank in ranks for device in rank.table["devices"])
+    if first.dies is not None:
+        first.dies = sorted({die for rank in ranks for die in rank.dies or ()})
 
 
 def _is_readable_file(engine: FoundEngine, mounts: Collection[str], path: str) -> bool:

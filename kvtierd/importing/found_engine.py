@@ -39,6 +39,7 @@ class FoundEngine:
         possible_holders: The commands or processes that name a mmc-local.conf and are no engines.
         given_confs: The text of each mmc-local.conf among the given files.
         given_meta_conf: The text of the mmc-meta.conf among them.
+        further_ranks: If it is a data-parallel rank: the following ones on this host, with which it becomes one engine.
     """
 
     where: str
@@ -61,6 +62,10 @@ class FoundEngine:
     possible_holders: tuple[FoundEngine, ...] = dataclasses.field(default=(), compare=False)
     given_confs: Mapping[Path, str] = dataclasses.field(default_factory=dict)
     given_meta_conf: str = ""
+    further_ranks: tuple[FoundEngine, ...] = ()
+
+    def with_further_ranks(self) -> tuple[FoundEngine, ...]:
+        return (self, *self.further_ranks)
 
 
 def read_referenced_file(path: str | Path, named_by: Path) -> str | None:

@@ -18,6 +18,7 @@ from kvtierd.importing.holders import count_holder_bytes
 from kvtierd.importing.meta import choose_meta_runner, meta_user_remarks
 from kvtierd.importing.plain_scripts import remove_planned_options
 from kvtierd.importing.pool import convert_pool_confs, dram_bytes_per_rank, parse_conf_values, proposed_dram
+from kvtierd.importing.ranks import compare_ports, join_ranks
 from kvtierd.importing.rights import restrict_to_author, sanitize_for_inventory
 from kvtierd.node.planning.inputs import plan_for
 from kvtierd.node.planning.writable_programs import with_program_warnings
@@ -75,6 +76,10 @@ def import_engines(
         KvtierError: ``import.unknown`` or ``import.rights``.
     """
     found = [restrict_to_author(engine) for engine in found]
+    # Each alone, so that equal ranks get equal names, also for their files with secrets.
+    found = join_ranks(
+        [build_engine_table(engine, plugins.bounded, (), secret_directory) for engine in found]
+    )
     engines = _build_engine_tables(found, plugins, secret_directory, keep_store=[keep_store] * len(found))
     tables = _build_settings_tables(node, engines, engines)
     host = _take_host_inventory(tables, engines, take_inventory)
@@ -308,4 +313,4 @@ def _compare_with_plan(engine: EngineTable, plan: NodePlan, plugins: PluginSet) 
     if unit is None or planned is None:
         engine.remarks.append("it cannot be planned, so its command is not compared")
         return []
-    return list(find_differences(engine, planned.options, planned_env(unit)))
+    return [*compare_ports(engine, unit), *find_differences(engine, planned.options, planned_env(unit))]

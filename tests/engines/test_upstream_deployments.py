@@ -169,3 +169,24 @@ def test_each_command_imports_and_plans(tmp_path, package, version, count):
 
     assert faults == []
     assert len(commands) == count
+
+
+@pytest.mark.parametrize(("version", "count"), [("0.23.0.post1", 17), ("0.30.0rc2", 21)])
+def test_the_ranks_of_each_launcher_for_deepseek_import_as_one_engine(tmp_path, version, count):
+    inventory = write_inventory(tmp_path / "host.json", load_plugins().drivers["vllm-ascend"], version)
+    launchers = list(upstream_commands.read_launchers(upstream_commands.fetch_source(version), "DeepSeek"))
+    script = tmp_path / "run_dp_template.sh"
+    faults = []
+
+    for name, text, starts in launchers:
+        script.write_text(f"{text}\n")
+        result = _find_and_convert_engines(
+            [script], starts, tmp_path / "new.toml", inventory, keep_store=False
+        )
+        (unit,) = (unit for unit in result.plan.units if unit.kind == "engine")
+        faults += [f"{name}: refused: {refusal.message}" for refusal in result.plan.refusals]
+        if len(unit.metrics_urls) != len(starts):
+            faults.append(f"{name}: {len(starts)} ranks have the servers {unit.metrics_urls}")
+
+    assert faults == []
+    assert len(launchers) == count

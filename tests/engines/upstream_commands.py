@@ -22,11 +22,15 @@ POOL = re.compile(r"AscendStoreConnector|MooncakeConnectorStoreV1|npu_memcache")
 CODE_BLOCK = re.compile(r"^[ \t]*```(\w*)[^\n]*\n(.*?)^[ \t]*```", re.DOTALL | re.MULTILINE)
 SERVER = re.compile(r"vllm serve|vllm\.entrypoints|sglang\.launch_server")
 ADDRESS = "192.0.2.10"
+A3_DIES = 16
 MODEL = "/data/weights/model"
 # They are replaced in this order.
 PLACEHOLDERS = {
-    r"<\w*(?i:ip)>|xx\.xx\.xx\.xx|(?<=local_ip=\")x+": ADDRESS,
+    r"<\w*(?i:ip)>|\b\w+\.xx\.xx\.\w+|(?<=local_ip=\")x+": ADDRESS,
     r"<(?i:nic_name|network_interface)>|(?<=(?i:nic_name)=\")x+": "eth0",
+    # import cannot know these two from a file. A running engine has their results.
+    r"`hostname -I[^`]*`": ADDRESS,
+    r"\$\{LD_LIBRARY_PATH:\+[^}]*\}": "",
     r"/path/to": "/opt",
     r"\$\{?PYTHON_LIB_DIR\}?": "/opt/python/lib",
     r"<\w+>|\{INSTALL_PATH\}|(?<==\")x{4,}|\$\{model_path\}": MODEL,
@@ -82,7 +86,7 @@ def read_manual(file):
             continue
         script = fill_placeholders(script)
         name = f"{file.name}:{number}"
-        yield Command(name, script, launcher_arguments(script))
+        yield Command(name, script, next(iter(list_launcher_arguments(script)), ""))
         if 'ROLE="prefill"' in script:
             yield Command(f"{name}:decode", script.replace('ROLE="prefill"', 'ROLE="decode"'))
 
@@ -104,18 +108,33 @@ def complete_command(block):
     return None
 
 
-def launcher_arguments(script):
-    """Returns devices, port, ranks, rank, address, RPC port, tensor size and stages for a host's first rank."""
+def read_launchers(source, model):
+    """Yields each script that a launcher starts several times on an A3, from the model's pages, and its arguments."""
+    for file in sorted(source.glob(f"docs/source/tutorials/models/{model}*.md")):
+        for number, (_language, block) in enumerate(CODE_BLOCK.findall(file.read_text())):
+            script = fill_placeholders(textwrap.dedent(block).strip())
+            if SERVER.search(script) and len(starts := list_launcher_arguments(script)) > 1:
+                yield f"{file.name}:{number}", script, starts
+
+
+def list_launcher_arguments(script):
+    """Returns devices, port, ranks, rank, address, RPC port, tensor size and stages for each rank of the first host."""
     if "$4" not in script:
-        return ""
+        return []
     side = "prefill" if "kv_producer" in script else "decode"
     split = re.search(rf'"{side}":\s*\{{(.*?)\}}', script, re.DOTALL)
     sizes = {"dp": 2, "tp": 1, "pp": 1}
     sizes |= {
         name: int(size) for name, size in re.findall(r'"(\w\w)_size":\s*(\d+)', split[1] if split else "")
     }
-    devices = ",".join(map(str, range(sizes["tp"] * sizes["pp"])))
-    return f"{devices} 8100 {sizes['dp']} 0 {ADDRESS} 12321 {sizes['tp']} {sizes['pp']}"
+    dies = sizes["tp"] * sizes["pp"]
+    starts = []
+    for rank in range(min(sizes["dp"], max(1, A3_DIES // dies))):
+        devices = ",".join(map(str, range(rank * dies, (rank + 1) * dies)))
+        starts.append(
+            f"{devices} {8100 + rank} {sizes['dp']} {rank} {ADDRESS} 12321 {sizes['tp']} {sizes['pp']}"
+        )
+    return starts
 
 
 def read_case(file):

@@ -107,9 +107,11 @@ def wait_for_roles(lab, roles):
     wait_until(lambda: roles.items() <= peers(lab).items(), 30, lambda: str(peers(lab)))
 
 
-def test_every_block_of_the_page_is_run_here():
+def test_every_block_of_the_page_is_run():
     marks = re.findall(r"<!-- tested: (\S+) -->", PAGE)
-    assert set(marks) == set(re.findall(r'\.follow\("([\w-]+)"', Path(__file__).read_text()))
+    on_real_ranks = Path(__file__).parents[1] / "engines" / "test_rank_routing.py"
+    tests = Path(__file__).read_text() + on_real_ranks.read_text()
+    assert set(marks) == set(re.findall(r'\bfollow\("([\w-]+)"', tests))
     assert "```" not in re.sub(r"<!-- tested: \S+ -->\n(```\w+\n[^`]*```\n)+", "", PAGE)
 
 

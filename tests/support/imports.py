@@ -20,6 +20,11 @@ class ImportOutput:
         self.error = printed.get("error")
         self.refusals = printed.get("refusals")
         self.settings = tomllib.loads(printed.get("settings", ""))
+        self.differences = {
+            difference["name"]: (difference["old"], difference["new"])
+            for engine in printed.get("engines", ())
+            for difference in engine["differences"]
+        }
         parts = [printed, *printed.get("engines", ())]
         self.notes = "\n".join(remark for part in parts for remark in part.get("remarks", ()))
 

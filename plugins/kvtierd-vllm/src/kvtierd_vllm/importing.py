@@ -18,9 +18,16 @@ from kvtierd.plugin_api import (
 )
 from kvtierd_vllm.api_servers import default_api_servers
 from kvtierd_vllm.arguments import read_count
-from kvtierd_vllm.hosts import API_SERVERS_OPTION, RPC_PORT_OPTION, count_local_ranks, count_workers
+from kvtierd_vllm.hosts import (
+    API_SERVERS_OPTION,
+    RANK_OPTION,
+    RPC_PORT_OPTION,
+    count_local_ranks,
+    count_workers,
+)
 from kvtierd_vllm.other_stores import find_other_store, import_kept_store
 from kvtierd_vllm.pool_use import embedding_sign
+from kvtierd_vllm.rank_servers import VLLM_RPC_PORT, identify_whole_engine, join_ranks
 from kvtierd_vllm.transfer import DEFAULT_CONNECTOR, DIRECT_FIELDS, L3_KEY, OPTIONS_KEY, ROLES, SIDES
 
 _TRANSFER: Final = "kv-transfer-config"
@@ -62,6 +69,7 @@ REASONS: Final = {
 _REASONS_WITH_KEPT_STORE: Final = {
     _TRANSFER: "its connectors stay; kvtierd always names their port and what a failed load does"
 }
+_REASONS_OF_JOINED_RANKS: Final = {"data-parallel-": "one command starts all ranks of this host"}
 # openPangu-Embedded generates text.
 _EMBEDDING_NAME: Final = re.compile(r"embed(?!ded)|rerank|\b(bge|gte|e5|m3e)\b", re.IGNORECASE)
 
@@ -107,6 +115,10 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         remarks.append(f"its L3 is {store}; it gets MemCache {'instead' if line.stores else 'beside that'}")
     remarks += _choose_l3_of_embedding(args, line, given["model"][0])
     workers = count_workers(args, Remarks())
+    rank_of = identify_whole_engine(args)
+    rank = read_count(args, RANK_OPTION, Remarks(), default=0, minimum=0)
+    if command.local_ranks > 1:
+        join_ranks(args, command.local_ranks, settings["port"])
     device_indexes = _parse_device_ids(args.pop("device-ids")) if workers and "device-ids" in args else ()
     files = {}
     secrets = {
@@ -129,6 +141,11 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         remarks += _keep_api_servers(args, command.env)
     if role != "both":
         settings["role"] = role
+    reasons = dict(REASONS)
+    if keeps_store:
+        reasons |= _REASONS_WITH_KEPT_STORE
+    if command.local_ranks > 1:
+        reasons |= _REASONS_OF_JOINED_RANKS
     return ImportedEngine(
         settings=settings | {"args": args | table},
         options={name: values for name, values in given.items() if name not in file_secrets},
@@ -139,8 +156,10 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         api_key=next(iter(secrets.get("api-key", ())), ""),
         moved_variables=tuple(_SECRETS.values()),
         secret_files=files,
-        reasons=REASONS | _REASONS_WITH_KEPT_STORE if keeps_store else REASONS,
+        reasons=reasons,
         remarks=tuple(remarks),
+        rank_of=rank_of,
+        rank=rank,
     )
 
 
@@ -210,14 +229,15 @@ def _keep_placement(args: dict[str, Any]) -> list[str]:
     if read_count(args, "nnodes", Remarks()) > 1:
         defaults = {"node-rank": 0, "master-addr": "127.0.0.1"}
     elif count_local_ranks(args, size, Remarks()) < size and args.get("data-parallel-backend") != "ray":
-        defaults = {"data-parallel-address": "127.0.0.1", RPC_PORT_OPTION: 29550}
+        defaults = {"data-parallel-address": "127.0.0.1", RPC_PORT_OPTION: VLLM_RPC_PORT}
     else:
         return []
     args |= {name: value for name, value in defaults.items() if name not in args}
     if args.get("node-rank"):
         args.setdefault("headless", False)
     together = "with their hosts in [cluster] and in its nodes, kvtierd restarts them together"
-    return [f"it is one part of an engine. Import the others under the same name; {together}"]
+    others = "Import all ranks of a host in one command, and the parts on other hosts under the same name"
+    return [f"it is one part of an engine. {others}; {together}"]
 
 
 def _import_transfer_options(outer: Any, connectors: Any, stores: Any) -> tuple[str, dict[str, Any]]:
