@@ -24,7 +24,7 @@ SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo setup-packages setup-engines setup-ansible check check-release search test test-fast test-slow test-sim test-e2e test-cluster test-faults test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages packages-for-tests release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-gateway bench-gain bench-load bench-engines bench-hangs lock lock-python clean
+.PHONY: help setup demo setup-packages setup-engines setup-ansible check check-release search test test-fast test-slow test-sim test-e2e test-cluster test-faults test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages packages-for-tests release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-gateway bench-gain bench-load bench-engines bench-ranks bench-hangs lock lock-python clean
 .DEFAULT_GOAL := help
 
 ##@ Everyday
@@ -189,6 +189,11 @@ bench-engines: setup  ## vllm-ascend and SGLang under kvtierd beside the same st
 	@$(SET_UP_ASCEND)
 	@$(SET_UP_SGLANG)
 	$(BIN)/python -m bench.connectors $(BENCH_ARGS)
+
+bench-ranks: setup  ## what routing to data-parallel ranks gains on vllm-ascend and SGLang, on the CPU (a quarter of an hour)
+	@$(SET_UP_ASCEND)
+	@$(SET_UP_SGLANG)
+	$(BIN)/python -m bench.ranks $(BENCH_ARGS)
 
 bench-hangs: setup  ## how soon a hung real vLLM is found, and that a busy one is left alone (about an hour)
 	@$(SET_UP_VLLM)

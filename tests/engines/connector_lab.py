@@ -179,7 +179,7 @@ class Engine(EngineClient):
         model = (
             model_of_kind(wanted.kind) if wanted.kind else make_model(models / wanted.model, seed=wanted.seed)
         )
-        super().__init__(wanted.name, wanted.connector, model, *free_ports(1))
+        super().__init__(wanted.name, wanted.connector, model, consecutive_ports(wanted.data_ranks))
         self.node = node
         self.ranks = wanted.ranks
         self.hooks = node.directory / "hooks" / wanted.name  # see in_engine/lab_hooks.py
@@ -307,6 +307,14 @@ class ConnectorLab:
         self.node.wait_for("the node to be ready", is_ready)
         for node in self.cluster.others("a"):
             wait_until(functools.partial(_follows, node), READY_SECONDS, self.cluster.told, POLL_SECONDS)
+
+
+def consecutive_ports(count: int) -> int:
+    """Claims that many unused ports in a row, as ranks with a port each need them, and returns the first."""
+    while True:
+        ports = sorted(free_ports(count))
+        if ports[-1] - ports[0] == count - 1:
+            return ports[0]
 
 
 def engine_settings_of(name: str) -> dict[str, Any]:

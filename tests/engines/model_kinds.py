@@ -16,6 +16,7 @@ from pathlib import Path
 # For each kind: its model_type, and the fields that differ from the Llama's.
 KINDS = {
     "deep": ("llama", {"num_hidden_layers": 4, "head_dim": 64}),
+    "experts": ("mixtral", {"num_local_experts": 4, "num_experts_per_tok": 2, "head_dim": 64}),
     "window": (
         "gemma3_text",
         {

@@ -1,6 +1,8 @@
-"""Tensor parallelism and asynchronous scheduling on a CPU, for vLLM 0.23 and later."""
+"""Tensor and data parallelism and asynchronous scheduling on a CPU, for vLLM 0.23 and later."""
 
 from __future__ import annotations
+
+from typing import Any
 
 import cpu_worker
 import torch_npu
@@ -12,8 +14,44 @@ def register() -> None:
     torch_npu.npu.current_device = _device_of_this_rank
     # vLLM then uses the collectives of PyTorch. Its own spin.
     CpuCommunicator._all_group_ranks_share_shm_group_name = lambda _: False
+    # Data-parallel ranks exchange their tokens for the experts with these two, which vLLM lacks for CPUs.
+    CpuCommunicator.all_gatherv = _gather_unequal_parts
+    CpuCommunicator.reduce_scatterv = _sum_and_take_own_part
     cpu_worker.sleep_between_steps()
     cpu_worker.configure_as_on_an_npu()
+    _configure_data_parallel_ranks_alike()
+
+
+def _configure_data_parallel_ranks_alike() -> None:
+    """vllm-ascend's settings change vLLM's, and its platform makes them in each process.
+
+    Here only the scheduler would, and vLLM refuses a rank whose parallel settings differ from its API server's.
+    """
+    from vllm.platforms.cpu import CpuPlatform
+
+    update_for_cpu = CpuPlatform.check_and_update_config
+
+    def update(config: Any) -> None:
+        update_for_cpu(config)
+        if config.parallel_config.data_parallel_size > 1 and config.model_config.is_moe:
+            from vllm_ascend.ascend_config import init_ascend_config
+
+            init_ascend_config(config)
+
+    CpuPlatform.check_and_update_config = staticmethod(update)
+
+
+def _gather_unequal_parts(group: Any, own: Any, dim: int, sizes: list[int]) -> Any:
+    """Concatenates the ranks' tensors, or each of their lists of tensors."""
+    if isinstance(own, list):
+        return [_gather_unequal_parts(group, tensor, dim, sizes) for tensor in own]
+    whole = own.new_zeros(*own.shape[:dim], sum(sizes), *own.shape[dim + 1 :])
+    whole.split(sizes, dim)[group.rank_in_group].copy_(own)
+    return group.all_reduce(whole)
+
+
+def _sum_and_take_own_part(group: Any, whole: Any, dim: int, sizes: list[int]) -> Any:
+    return group.all_reduce(whole.clone()).split(sizes, dim)[group.rank_in_group]
 
 
 def _device_of_this_rank() -> int:
