@@ -6,7 +6,8 @@
 
 To keep such a node running until Ctrl-C or SIGTERM:
 
-    .venv/bin/python tests/engines/connector_lab.py bulk layer async v023 sglang [--placement engine] [--ranks 2] [--data-ranks 2]
+    .venv/bin/python tests/engines/connector_lab.py bulk layer async v023 sglang [--placement engine]
+        [--ranks 2] [--data-ranks 2]
 """
 
 from __future__ import annotations
