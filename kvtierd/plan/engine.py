@@ -286,7 +286,8 @@ class EngineObservation(Record):
         l1_query_tokens, l2_query_tokens, l3_query_tokens: Prompt tokens looked up in HBM, its host memory and the pool.
         l1_hit_tokens, l2_hit_tokens, l3_hit_tokens: Those of them that were found.
         l3_written_tokens: Tokens that L3 has taken. ``kvtierctl verify`` waits for them instead of a fixed time.
-        l1_capacity_tokens, l2_capacity_tokens, l1_used_ratio: The tiers' room by the metrics, and L1's used share (0 to 1).
+        l1_capacity_tokens, l2_capacity_tokens, l1_used_ratio: The tiers' room by the metrics, summed over data-parallel
+            ranks, and the used share (0 to 1) of the fullest L1.
         running, waiting, queued: Requests being worked on, in the queue, and in the queue without waiting for a load.
         unfinished: All requests in the engine, if some can be neither running nor waiting. A drain waits for them.
         l1_window_rate, l3_window_rate: Recent hit rates (0 to 1) from the engine's log; for display, never for decisions.
@@ -316,7 +317,7 @@ class EngineObservation(Record):
             more. Without it, ``status`` goes by ``ttft_buckets`` and ``failed_requests``.
         progress: The sum of the counters that grow only while it computes (tokens, steps); no queue length, clock or count
             of HTTP requests. Without it, an engine is found hung only when its processes are seen not to compute.
-        rank_progress: ``progress`` by data-parallel rank, for a driver with ``rank_header``.
+        rank_progress: ``progress`` by data-parallel rank, with every rank from the start; ``None`` for a single one.
         failed_handovers, aborted_requests: Transfers of KV from prefill to decode that failed, and the requests that
             clients gave up if the first counts those too. A decode engine that gives no first token meanwhile is restarted.
         weights_replaced: Its API has been used to load other weights. kvtierd then takes it off the pool.

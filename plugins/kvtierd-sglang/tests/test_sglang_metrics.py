@@ -22,7 +22,7 @@ def test_hits_by_tier_in_the_recorded_scrape() -> None:
     assert (found.l1_query_tokens, found.l1_hit_tokens) == (7529, 2496)
     assert (found.l2_query_tokens, found.l2_hit_tokens) == (7529 - 2496, 0)
     assert (found.l3_query_tokens, found.l3_hit_tokens) == (7529 - 2496, 4992)
-    assert found.l1_capacity_tokens == 65536
+    assert (found.l1_capacity_tokens, found.rank_progress) == (65536, None)
     assert (found.running, found.waiting) == (0, 0)
     assert found.l1_used_ratio == 0.04
     assert found.l1_window_rate is None  # it counts all tiers
@@ -100,13 +100,16 @@ def test_ranks_and_replicas() -> None:
         scrape(
             *of("num_running_reqs", (0, 0, 3), (0, 1, 3), (1, 2, 4), (1, 3, 4)),
             *of("max_total_num_tokens", (0, 0, 1000), (0, 1, 900), (1, 2, 1000)),
+            *of("hicache_host_total_tokens", (0, 0, 2000), (0, 1, 2000), (1, 2, 2000)),
+            *of("realtime_tokens_total", (0, 0, 30)),
             *of("token_usage", (0, 0, 0.1), (1, 2, 0.9)),
             'sglang:prompt_tokens_total{is_streaming="true"} 5',
             'sglang:prompt_tokens_total{is_streaming="false"} 6',
         )
     )
     assert found.running == 7
-    assert found.l1_capacity_tokens == 900
+    assert (found.l1_capacity_tokens, found.l2_capacity_tokens, found.kv_tokens) == (1900, 4000, 900)
+    assert found.rank_progress == {"0": 30, "1": 0}
     assert found.l1_used_ratio == 0.9
     assert found.l1_query_tokens == 11
 

@@ -106,6 +106,11 @@ def test_capacity_of_older_versions(labels: str, capacity: int | None) -> None:
     assert read_metrics(f"vllm:cache_config_info{{{labels}}} 1.0\n").l1_capacity_tokens == capacity
 
 
+def test_the_blocks_of_older_versions_are_those_of_all_engines_already() -> None:
+    info = 'vllm:cache_config_info{{block_size="128",engine="{}",num_gpu_blocks="200"}} 1.0\n'
+    assert read_metrics(info.format(0) + info.format(1)).l1_capacity_tokens == 200 * 128
+
+
 def test_an_engine_whose_room_is_unknown_makes_the_sum_unknown() -> None:
     text = 'vllm:cache_config_info{kv_cache_size_tokens="100"} 1\nvllm:cache_config_info{engine="1"} 1\n'
     assert read_metrics(text).l1_capacity_tokens is None

@@ -4,7 +4,8 @@ SGLang counts a request's tokens when it ends: the prompt in ``prompt_tokens_tot
 ``cached_tokens_total`` by source: ``device`` (L1), ``host`` (L2), ``storage`` or ``storage_<backend>`` (L3). A source
 appears with its first hit: beside another source it is 0. Before the first hit of all, the scheduler's own count
 (``prefill_effective_tokens_total`` by ``mode``, with its zeros) stands in; without that, hits are unknown. A tier
-below is asked for what the tiers above did not have. Gauges come once for each rank.
+below is asked for what the tiers above did not have. Gauges come once for each rank. Each data-parallel replica
+(``dp_rank``) has its own requests, L1 and L2, which are added up.
 """
 
 from __future__ import annotations
@@ -100,9 +101,9 @@ def observe(text: str) -> EngineObservation:
         l2 = None
     if not has_l3:
         l3 = None
-    capacity = _min_positive_sample(samples, _CAPACITY)
+    capacities = _capacity_by_replica(samples, _CAPACITY)
     memory_gib = min((s.value for s in samples.get(_KV_MEMORY, ())), default=None)
-    progress = [sample.value for name in _PROGRESS for sample in samples.get(name, ())]
+    progress = [sample for name in _PROGRESS for sample in samples.get(name, ())]
     device = _count_prefill_tokens(samples, "device_hit")
     return EngineObservation(
         l1_query_tokens=prompt,
@@ -113,8 +114,8 @@ def observe(text: str) -> EngineObservation:
         l3_hit_tokens=l3,
         l3_written_tokens=_sum_over_replicas(samples.get(_WRITTEN, ())),
         l3_failed_tokens=_failed_transfer_tokens(samples),
-        l1_capacity_tokens=capacity,
-        l2_capacity_tokens=_min_positive_sample(samples, _HOST_CAPACITY),
+        l1_capacity_tokens=sum(capacities.values()) or None,
+        l2_capacity_tokens=sum(_capacity_by_replica(samples, _HOST_CAPACITY).values()) or None,
         l1_used_ratio=max((s.value for s in samples.get(_USED, ())), default=None),
         running=_sum_over_replicas(samples.get(_RUNNING, ())),
         waiting=_sum_over_replicas(samples.get(_WAITING, ())),
@@ -123,10 +124,11 @@ def observe(text: str) -> EngineObservation:
         l1_window_rate=None
         if has_l2 or has_l3
         else max((s.value for s in samples.get(_HIT_RATE, ())), default=None),
-        kv_tokens=capacity,
+        kv_tokens=min(capacities.values(), default=None),
         ttft_buckets=read_buckets(samples, _TTFT),
         kv_memory_bytes=None if memory_gib is None else round(memory_gib * 1024**3),
-        progress=int(sum(progress)) if progress else None,
+        progress=int(sum(sample.value for sample in progress)) if progress else None,
+        rank_progress=_progress_by_replica(progress, capacities) if len(capacities) > 1 else None,
         failed_requests=_count_failed_requests(samples[_RESPONSES]) if _RESPONSES in samples else None,
         responses=_count_responses(samples[_RESPONSES]) if _RESPONSES in samples else None,
         ttft_count=_sum_samples(samples, _TTFT_COUNT),
@@ -199,9 +201,23 @@ def _sum_samples(samples: Mapping[str, list[Sample]], name: str) -> int | None:
     return int(sum(s.value for s in samples[name])) if name in samples else None
 
 
-def _min_positive_sample(samples: Mapping[str, list[Sample]], name: str) -> int | None:
-    values = [int(s.value) for s in samples.get(name, ()) if s.value > 0]
-    return min(values) if values else None
+def _capacity_by_replica(samples: Mapping[str, list[Sample]], name: str) -> dict[str, int]:
+    """Returns each replica's least positive sample. The ranks of one replica hold parts of the same tokens."""
+    least: dict[str, int] = {}
+    for sample in samples.get(name, ()):
+        if (tokens := int(sample.value)) > 0:
+            replica = sample.labels.get("dp_rank", "")
+            least[replica] = min(least.get(replica, tokens), tokens)
+    return least
+
+
+def _progress_by_replica(progress: Iterable[Sample], replicas: Iterable[str]) -> dict[str, int]:
+    """Returns the sum of each replica's own counters, which is 0 before its first request."""
+    totals = dict.fromkeys(replicas, 0)
+    for sample in progress:
+        if (replica := sample.labels.get("dp_rank")) in totals:
+            totals[replica] += int(sample.value)
+    return totals
 
 
 def _sum_over_replicas(samples: Iterable[Sample]) -> int | None:

@@ -49,7 +49,6 @@ _NAMES: Final = (
     _LOAD, _LOAD_KEYS, _SAVING_REQUESTS, _SAVING_BLOCKS, _SLEEP, _FINISHED, _HTTP, *_PROGRESS,
     _TTFT_COUNT, _TTFT_SUM, _SOURCES, _REASONS,
 )  # fmt: skip
-_CAPACITY_LABELS: Final = frozenset({"kv_cache_size_tokens", "num_gpu_blocks", "block_size"})
 
 
 def read_metrics(text: str) -> EngineObservation:
@@ -64,8 +63,6 @@ def read_metrics(text: str) -> EngineObservation:
     if "vllm:" not in text:
         raise ValueError("no vllm: metrics in the answer: is this the engine's /metrics?")
     samples = read_samples(text, _NAMES)
-    capacities = [_capacity_tokens(sample.labels) for sample in samples.get(_INFO, ())]
-    known_capacities = [c for c in capacities if c is not None]
     progress: dict[str, int] = {}
     for sample in (sample for name in _PROGRESS for sample in samples.get(name, ())):
         rank = sample.labels.get("engine", "")
@@ -76,9 +73,7 @@ def read_metrics(text: str) -> EngineObservation:
         l1_hit_tokens=_sum_samples(samples, _L1_HITS),
         l3_query_tokens=_sum_samples(samples, _L3_QUERIES),
         l3_hit_tokens=_sum_samples(samples, _L3_HITS),
-        l1_capacity_tokens=sum(known_capacities)
-        if known_capacities and len(known_capacities) == len(capacities)
-        else None,
+        l1_capacity_tokens=_capacity_tokens(samples.get(_INFO, ())),
         l1_used_ratio=max((s.value for s in samples.get(_USED, ())), default=None),
         running=_sum_samples(samples, _RUNNING),
         waiting=_sum_samples(samples, _WAITING),
@@ -146,15 +141,16 @@ def _kv_memory_bytes(infos: Sequence[Sample]) -> int | None:
     return min((int(text) for text in written if text.isdecimal() and int(text) > 0), default=None)
 
 
-def _capacity_tokens(labels: Mapping[str, str]) -> int | None:
-    """Returns one engine's cache capacity: its own figure, else (older versions) blocks times block size, else
-    ``None``.
+def _capacity_tokens(infos: Sequence[Sample]) -> int | None:
+    """Returns the cache capacity of all data-parallel engines together; ``None`` if it is unknown.
+
+    ``kv_cache_size_tokens`` is that of one engine. Older versions have only ``num_gpu_blocks``, which is the sum
+    already, although every engine's series repeats it.
     """
-    figures = {
-        name: int(value) for name, value in labels.items() if name in _CAPACITY_LABELS and value.isdecimal()
-    }
-    if "kv_cache_size_tokens" in figures:
-        return figures["kv_cache_size_tokens"]
-    if {"num_gpu_blocks", "block_size"} <= figures.keys():
-        return figures["num_gpu_blocks"] * figures["block_size"]
-    return None
+    if not infos:
+        return None
+    own_tokens = [info.labels.get("kv_cache_size_tokens", "") for info in infos]
+    if all(text.isdecimal() for text in own_tokens):
+        return sum(map(int, own_tokens))
+    blocks, block_tokens = (infos[0].labels.get(name, "") for name in ("num_gpu_blocks", "block_size"))
+    return int(blocks) * int(block_tokens) if blocks.isdecimal() and block_tokens.isdecimal() else None
