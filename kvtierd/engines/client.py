@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from kvtierd.base.http import HttpError, http_request
 from kvtierd.base.secrets.files import MASK, read_secret
+from kvtierd.engines.ranks import Rank
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import EngineTalk, HttpCall, UnitSpec
 
@@ -23,9 +22,9 @@ class EngineRefusedError(UnitError):
 
 
 async def call_engine(
-    spec: UnitSpec, call: HttpCall, *, timeout_seconds: float, headers: Mapping[str, str] | None = None
+    spec: UnitSpec, call: HttpCall, *, timeout_seconds: float, rank: Rank | None = None
 ) -> bytes:
-    """Sends an HTTP call to the engine, and returns the body of the answer.
+    """Sends an HTTP call to the engine, or to one ``rank`` of it, and returns the body of the answer.
 
     Raises:
         UnitError: ``engine.no-http`` when it serves none, ``engine.no-answer``, ``engine.no-key`` when the call needs a
@@ -41,9 +40,9 @@ async def call_engine(
             timeout_seconds=timeout_seconds,
             max_body_bytes=MAX_ANSWER_BYTES,
             method=call.method,
-            json_body=call.body,
+            json_body={**call.body, **rank.fields} if rank and call.body else call.body,
             bearer=key,
-            headers=headers,
+            headers=rank.headers if rank else None,
         )
     except HttpError as error:
         raise UnitError(f"{spec.id}: {error.message}", why=error.why, code="engine.no-answer") from error

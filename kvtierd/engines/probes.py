@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import functools
 import json
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from kvtierd.base.foreign import DeadlineCalls, describe_exception
 from kvtierd.engines.client import EngineRefusedError, call_engine
+from kvtierd.engines.ranks import Rank
 from kvtierd.errors import UnitError
 from kvtierd.plan.engine import EmbeddingApi, EngineDriver
 from kvtierd.plan.model import HttpCall, UnitSpec
@@ -40,7 +41,7 @@ class EngineProbes:
         instance: str,
         *,
         timeout_seconds: float,
-        headers: Mapping[str, str] | None = None,
+        rank: Rank | None = None,
     ) -> HttpCall | None:
         """Probes an engine that has ``talk.generation``. Returns its request for an embedding, or ``None`` if it generates.
 
@@ -53,7 +54,7 @@ class EngineProbes:
 
         async def send_with_api_key(call: HttpCall) -> bytes:
             keyed = call.model_copy(update={"bearer_file": generation.bearer_file})
-            return await call_engine(spec, keyed, timeout_seconds=timeout_seconds, headers=headers)
+            return await call_engine(spec, keyed, timeout_seconds=timeout_seconds, rank=rank)
 
         known_instance, embedding = self._routes.get(spec.id, (None, None))
         if known_instance == instance:

@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from kvtierd.base.tasks import spawn, suppress_and_log
 from kvtierd.engines.hangs.detector import HangDetector, HangLimits, ProcessActivity
+from kvtierd.engines.ranks import Rank
 from kvtierd.errors import UnitError
 from kvtierd.plan.engine import EngineObservation
 
@@ -19,6 +20,7 @@ MAX_RANKS = 1024
 
 @dataclasses.dataclass(slots=True)
 class _WatchedRank:
+    address: Rank
     detector: HangDetector
     probe: asyncio.Task[None] | None = None
 
@@ -33,36 +35,51 @@ class RankHangWatch:
     """
 
     def __init__(
-        self, ask: Callable[[str], Awaitable[object]], now: Callable[[], float], unit: str = "an engine"
+        self, ask: Callable[[Rank], Awaitable[object]], now: Callable[[], float], unit: str = "an engine"
     ) -> None:
+        self.suspicion = ""
         self._unit = unit
         self._ask = ask
         self._now = now
         self._ranks: dict[str, _WatchedRank] = {}
         self._probe_at_seconds = now()
 
+    @property
+    def is_stalled(self) -> bool:
+        """Whether a rank's probe waits while its counters stand still."""
+        return any(rank.detector.is_stalled for rank in self._ranks.values())
+
     def check(
         self,
+        ranks: Sequence[Rank],
         observation: EngineObservation,
-        activity: ProcessActivity,
+        stopped_process: str,
         limits: HangLimits,
         *,
         pool_away: bool,
     ) -> str:
         """Updates each rank's detector, and returns why a rank counts as hung, or "".
 
-        It also starts a probe that is due, at most one in each ``idle_probe``.
+        It also starts a probe that is due, at most one in each ``idle_probe``. A silent rank is hung after the short
+        limit, and sets ``suspicion`` at once, only with a ``stopped_process``: one of the engine's that a signal has
+        stopped. Idle processes prove nothing, since the rank may be on another host.
         """
+        activity = ProcessActivity(stopped=stopped_process)
+        progress = observation.rank_progress or {}
         now = self._now()
         reasons = []
         due = []
-        for name, progress in list((observation.rank_progress or {}).items())[:MAX_RANKS]:
-            rank = self._ranks.setdefault(name, _WatchedRank(HangDetector(now)))
-            rank_observation = EngineObservation(progress=progress, paused=observation.paused)
+        for address in ranks[:MAX_RANKS]:
+            name = address.name
+            rank = self._ranks.setdefault(name, _WatchedRank(address, HangDetector(now)))
+            rank_observation = EngineObservation(progress=progress[name], paused=observation.paused)
             if reason := rank.detector.check(now, rank_observation, activity, limits, pool_away=pool_away):
                 reasons.append(f"on data-parallel rank {name}, {reason}")
             if rank.detector.is_probe_due(now, limits):
                 due.append(name)
+        self.suspicion = (
+            f"{stopped_process} is stopped by a signal" if stopped_process and self.is_stalled else ""
+        )
         if due and now - self._probe_at_seconds >= limits.probe_seconds:
             name = next(name for name in self._ranks if name in due)
             rank = self._ranks[name] = self._ranks.pop(name)  # the others come first next time
@@ -82,6 +99,6 @@ class RankHangWatch:
         """Asks a rank for one token, and tells the rank's detector whether an answer came."""
         answered = False
         with suppress_and_log(f"probe rank {name} of {self._unit}", UnitError):
-            await self._ask(name)
+            await self._ask(self._ranks[name].address)
             answered = True
         self._ranks[name].detector.record_probe_end(self._now(), answered=answered)

@@ -22,6 +22,7 @@ from kvtierd.engines.hangs.probe_filter import ProbeFilter
 from kvtierd.engines.hangs.processes import EngineProcesses
 from kvtierd.engines.hangs.ranks import RankHangWatch
 from kvtierd.engines.probes import EngineProbes
+from kvtierd.engines.ranks import Rank, list_ranks
 from kvtierd.engines.scraper import EngineScraper
 from kvtierd.errors import KvtierError, UnitError
 from kvtierd.node.state import Node
@@ -116,7 +117,7 @@ class _InstanceWatch:
         self._processes = EngineProcesses(spec, pid)
         self._detector = HangDetector(boottime_seconds())
         self._ranks = RankHangWatch(self._send_probe_to_rank, boottime_seconds, spec.id)
-        self._rank_header = getattr(node.plugins.drivers.get(spec.plugin or ""), "rank_header", "")
+        self._driver = node.plugins.drivers.get(spec.plugin or "")
         self._dumped = False  # in this stall
         self._probing: asyncio.Task[None] | None = None
         self._watching = spawn(f"hang watch {spec.id}", self._check_periodically())
@@ -163,34 +164,35 @@ class _InstanceWatch:
             next((e.idle_probe for e in node.engine_settings() if e.name == spec.name), 0.0),
         )
         activity = ProcessActivity()
-        if detector.is_stalled:
+        is_stalled = detector.is_stalled or self._ranks.is_stalled
+        if is_stalled:
             engines = [(v.id, v.pid) for v in node.supervisor.views() if v.kind == "engine" and v.pid]
             activity = await asyncio.to_thread(self._processes.sample_activity, engines)
         if node.plan is None or not node.plan.emulated:  # an NPU may compute while the host sleeps
             activity = dataclasses.replace(activity, busy=True)
         observation = await self._get_observation(
-            fresh=detector.is_stalled or detector.is_probe_due(boottime_seconds(), limits)
+            fresh=is_stalled or detector.is_probe_due(boottime_seconds(), limits)
         )
         # After the waits above, during which a probe may have ended and given the detector a later time.
         now = boottime_seconds()
         pool_away = spec.uses_pool and self._pool_away()
         reason = detector.check(now, observation, activity, limits, pool_away=pool_away)
-        self.suspicion = detector.suspicion(now, limits)
         if spec.talk is not None and spec.talk.generation is not None and detector.is_probe_due(now, limits):
             self._cancel_probe()  # one that other requests have overtaken
             detector.record_probe_sent()
             self.filter.expect_probe()
             self._probing = spawn(f"ask {spec.id} for a token", self._probe_engine())
-        if observation is not None and self._rank_header:
-            # The rank may be on another host, so the processes here say nothing about it.
-            reason = reason or self._ranks.check(observation, ProcessActivity(), limits, pool_away=pool_away)
+        if observation is not None and not reason:
+            ranks = list_ranks(self._driver, observation)
+            reason = self._ranks.check(ranks, observation, activity.stopped, limits, pool_away=pool_away)
+        self.suspicion = detector.suspicion(now, limits) or self._ranks.suspicion
         return reason
 
-    async def _send_probe_to_rank(self, rank: str) -> None:
+    async def _send_probe_to_rank(self, rank: Rank) -> None:
         """Asks the rank for one token, and tells ``filter`` of the probe. Does nothing without ``talk.generation``."""
         if self._spec.talk is not None and self._spec.talk.generation is not None:
             self.filter.expect_probe()
-            await self._send_probe(headers={self._rank_header: rank})
+            await self._send_probe(rank=rank)
 
     async def _get_observation(self, *, fresh: bool) -> EngineObservation | None:
         """Returns the engine's latest metrics; ``None`` if they cannot be read.

@@ -100,6 +100,7 @@ class SglangDriver:
     one_rank_a_device = True
     pool_options = ("--hicache-storage-backend", "--hicache-storage-backend-extra-config")
     multi_host_options = ("--node-rank",)
+    rank_field = "routed_dp_rank"  # /generate does not read the header X-Data-Parallel-Rank
     logs_client_text = True
 
     def profile(self, version: str | None) -> ProfileSource:
