@@ -28,7 +28,7 @@ class ProbeFilter:
 
     def expect_probe(self) -> None:
         """Attributes the next growth of the counters to a probe, if it is small enough for one."""
-        # Up to two: the next scrape may show only the probe before this one.
+        # Up to two: the next scrape may show only the probe before this one, or the engine's and a rank's together.
         self._tokens_due = min(self._tokens_due + 1, 2)
         self._ttft_due = min(self._ttft_due + 1, 2)
 
@@ -48,9 +48,10 @@ class ProbeFilter:
         if self._ttft_due:
             requests = Counter(observation.ttft_buckets) - Counter(last.ttft_buckets)
             if requests:
-                self._ttft_due -= 1
-                if max(requests.values()) == 1:
+                count = max(requests.values())
+                if count <= self._ttft_due:
                     self._buckets.update(requests)
+                self._ttft_due = max(0, self._ttft_due - count)
         update: dict[str, object] = {
             name: max(0, value - probe_tokens)
             for name, probe_tokens in self._tokens.items()
@@ -61,14 +62,22 @@ class ProbeFilter:
                 b: max(0, n - self._buckets[b]) for b, n in observation.ttft_buckets.items()
             }
         if observation.responses and self._buckets:
-            update["responses"] = _without_probe_responses(observation.responses, max(self._buckets.values()))
+            update["responses"] = _without_probe_responses(
+                observation.responses, max(self._buckets.values()), self._filtered.responses or {}
+            )
         self._filtered = observation.model_copy(update=update)
         return self._filtered
 
 
-def _without_probe_responses(responses: dict[str, int], probes: int) -> dict[str, int]:
-    """Returns the counts by HTTP status, with ``probes`` subtracted from the successes."""
+def _without_probe_responses(
+    responses: dict[str, int], probes: int, before: dict[str, int]
+) -> dict[str, int]:
+    """Returns the counts by HTTP status, with ``probes`` subtracted from the successes.
+
+    These never fall below those ``before``. A scrape may show a probe's first token before its response, and the count
+    that rises again would look like a request.
+    """
     return {
-        status: max(0, count - probes) if status in {"200", "2xx"} else count
+        status: max(before.get(status, 0), count - probes) if status in {"200", "2xx"} else count
         for status, count in responses.items()
     }
