@@ -43,6 +43,7 @@ _STEP_LABELS = {
     "warm": "again: from L1",
     "restored": "emptied: from L3",
     "again": "again: from L1",
+    "shared": "other rank: from L3",
 }
 
 
@@ -131,10 +132,11 @@ def verify(
 ) -> None:
     """Verify the tiers: send a prompt, repeat it (L1), empty L1 and L2, repeat it (L3, then L1); outputs must match.
 
-    Without L3 only L1 is verified, and an engine that embeds or reranks only has to answer. Exit 1 when a step fails.
+    Without L3 only L1 is verified, and an engine that embeds or reranks only has to answer. With data-parallel ranks,
+    one rank is asked, and then another must get the prompt from L3. Exit 1 when a step fails.
     JSON: engine, seed, ok, l1_only, answered (its route, if no tier was verified), reason {code, message, hint}, steps
-    [{name, prompt, l1, l2, l3, computed, seconds, text}], remarks. With --handover: ok, model, prompt_tokens,
-    computed_tokens.
+    [{name, prompt, l1, l2, l3, computed, seconds, text, rank}], remarks. With --handover: ok, model,
+    prompt_tokens, computed_tokens.
     """
     from kvtierd.workload.verify.proof import ProofOptions, verify_engine
 
@@ -373,7 +375,13 @@ def _proof_as_json(proof: Proof) -> dict[str, object]:
         "answered": proof.answered,
         "reason": None if proof.fault is None else dataclasses.asdict(proof.fault),
         "steps": [
-            {"name": s.name, **s.tokens.model_dump(), "seconds": round(s.seconds, 4), "text": s.text}
+            {
+                "name": s.name,
+                **s.tokens.model_dump(),
+                "seconds": round(s.seconds, 4),
+                "text": s.text,
+                "rank": s.rank,
+            }
             for s in proof.steps
         ],
         "remarks": list(proof.remarks),
@@ -391,7 +399,8 @@ def _print_proof(proof: Proof) -> None:
     from kvtierd.cli.console import Console
 
     table = Table(box=None, pad_edge=False, header_style="")
-    for title in ("STEP", "PROMPT", "L1", "L2", "L3", "COMPUTED", "SECONDS"):
+    rank_title = ["RANK"] if any(step.rank is not None for step in proof.steps) else []
+    for title in ("STEP", *rank_title, "PROMPT", "L1", "L2", "L3", "COMPUTED", "SECONDS"):
         table.add_column(title, justify="left" if title == "STEP" else "right", no_wrap=title != "STEP")
     for step in proof.steps:
         tokens = step.tokens
@@ -399,7 +408,8 @@ def _print_proof(proof: Proof) -> None:
             "-" if n is None else f"{n:,}"
             for n in (tokens.prompt, tokens.l1, tokens.l2, tokens.l3, tokens.computed)
         ]
-        table.add_row(_STEP_LABELS[step.name], *cells, f"{step.seconds:.3f}")
+        rank = [] if step.rank is None else [step.rank]
+        table.add_row(_STEP_LABELS[step.name], *rank, *cells, f"{step.seconds:.3f}")
     if not proof.answered:
         Console().print(table)
     for remark in proof.remarks:

@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 from kvtierd.base.wording import unit_name
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.client import call_engine
+from kvtierd.engines.ranks import Rank
 from kvtierd.errors import UsageError, WorkloadError
 from kvtierd.plan.engine import EngineContext, EngineDriver
 from kvtierd.plan.inventory import Inventory
@@ -41,11 +42,16 @@ class EngineUnderTest:
     detached: str = ""
     emulated: bool = False
 
-    async def send_request(self, call: HttpCall, *, timeout_seconds: float) -> bytes:
-        """Sends the call to the engine, with the API key, and returns the response's body. Raises ``UnitError``."""
+    async def send_request(
+        self, call: HttpCall, *, timeout_seconds: float, rank: Rank | None = None
+    ) -> bytes:
+        """Sends the call to the engine, with the API key, and returns the response's body. Raises ``UnitError``.
+
+        Without a ``rank``, the engine chooses one.
+        """
         if self.bearer_file is not None and call.bearer_file is None:
             call = call.model_copy(update={"bearer_file": self.bearer_file})
-        return await call_engine(self.spec, call, timeout_seconds=timeout_seconds)
+        return await call_engine(self.spec, call, timeout_seconds=timeout_seconds, rank=rank)
 
 
 def miss_memory_seconds(driver: EngineDriver, argv: Sequence[str]) -> float:

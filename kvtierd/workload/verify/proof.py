@@ -2,6 +2,8 @@
 
 Cold; from L1; then L1 and L2 are emptied and it must come from L3; then from L1 again. L3 itself is never emptied.
 An engine without L3 is asked twice, which proves L1. One that embeds or reranks only has to answer.
+
+Each data-parallel rank has an L1 of its own, so all of this is asked of one rank. Then another rank must get it from L3.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from kvtierd.base.deadline import WaitLimit, wait_timeout
 from kvtierd.base.http import http_request
 from kvtierd.engines.client import EngineRefusedError
 from kvtierd.engines.probes import EngineProbes
+from kvtierd.engines.ranks import Rank, list_ranks
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plan.engine import EngineObservation, HttpCall, TierTokens
 from kvtierd.workload.verify.engine_under_test import EngineUnderTest, miss_memory_seconds
@@ -34,6 +37,7 @@ from kvtierd.workload.verify.verdict import (
     judge_again,
     judge_cold,
     judge_restored,
+    judge_shared,
     judge_text_without_l1,
     judge_texts,
     judge_warm,
@@ -139,10 +143,16 @@ class _Verification:
         self.is_restarting = False
         self.l1_only = False
         self.answered = ""
+        self._ranks: tuple[Rank, ...] = ()
         self._l1_is_off = False
         self._filler_prompt_count = 0  # prompts sent to fill L1; each attempt goes on with new ones
         self._miss_forgotten_at = 0.0
         self._loses_pool = options.restart and subject.holds_pool
+
+    @property
+    def _main_rank(self) -> Rank | None:
+        """The rank that gets all requests but that of the shared step; ``None`` for an engine without ranks."""
+        return self._ranks[0] if self._ranks else None
 
     async def run_steps(self) -> None:
         """Probes the engine and, unless an answer is all that is verified, verifies the cache tiers."""
@@ -171,11 +181,12 @@ class _Verification:
             self.answered = generation.path
 
     async def _prove_tiers(self) -> None:
-        """Runs the cold, warm, restored and again steps that the engine's tiers allow, and records the first fault."""
+        """Runs the steps that the engine's tiers and ranks allow, and records the first fault."""
         if not self._model:
             self._model, _ = await self._fetch_served_model()
         first = await self._scrape()
         subject = self._subject
+        self._ranks = list_ranks(subject.driver, first)
         has_l3 = not subject.detached and (subject.spec.uses_pool or bool(first and first.l3_query_tokens))
         if has_l3:
             await self._check_flush_allowed(first)
@@ -201,15 +212,19 @@ class _Verification:
                 return
             # Judged by the first scrape: a later one would count this proof's own requests as use by others.
             await self._check_flush_allowed(first)
-        restored = await self._run_restored_step(warm.tokens.l1 or 0)
+        wanted_tokens = warm.tokens.l1 or 0
+        restored = await self._run_restored_step(wanted_tokens)
         if restored is None:
             return
         again = await self._run_step("again")
         fault, remark = judge_texts(cold, warm, restored, again)
         if remark:
             self.remarks.append(remark)
-        if not self._record_fault(fault):
-            self._record_fault(judge_again(again))
+        if self._record_fault(fault or judge_again(again)):
+            return
+        if shared := await self._run_shared_step(wanted_tokens, restored):
+            fault, _ = judge_texts(cold, warm, shared, again)
+            self._record_fault(fault)
 
     async def _run_cold_step(self) -> VerifyStep:
         """Runs the cold step. If the engine refuses the prompt, shortens it for all steps and retries.
@@ -246,9 +261,30 @@ class _Verification:
         """
         self.remarks.append("the engine's prefix caching is off, so it has no L1 to prove or to empty")
         # No hit from L1 tells how much of the prompt fills whole blocks. At least half does, if one block fits.
-        restored = await self._run_restored_step((cold.tokens.prompt or 0) // 2)
-        if restored is not None:
-            self._record_fault(judge_text_without_l1(cold, restored))
+        wanted_tokens = (cold.tokens.prompt or 0) // 2
+        restored = await self._run_restored_step(wanted_tokens)
+        if restored is None or self._record_fault(judge_text_without_l1(cold, restored)):
+            return
+        if shared := await self._run_shared_step(wanted_tokens, restored):
+            self._record_fault(judge_text_without_l1(cold, shared))
+
+    async def _run_shared_step(self, wanted_tokens: int, restored: VerifyStep) -> VerifyStep | None:
+        """Sends the prompt to the last rank, which is the likeliest to be on another host.
+
+        Returns the step if L3 served it. Otherwise records the fault, or only a remark if L3 is not known to be the
+        pool: other stores may belong to one rank. Does nothing for an engine with one rank.
+        """
+        if len(self._ranks) < 2:
+            return None
+        shared = await self._run_step("shared", self._ranks[-1])
+        fault = judge_shared(wanted_tokens, restored, shared)
+        if fault is None:
+            return shared
+        if fault.code == "not-shared" and not self._subject.spec.uses_pool:
+            self.remarks.append(f"{fault.message}: the ranks do not share their L3")
+        else:
+            self._record_fault(fault)
+        return None
 
     def _end_without_l3(self, cold: VerifyStep, warm: VerifyStep) -> None:
         """Marks the result as L1 only, and records a fault unless the settings want no L3. Remarks on differing texts."""
@@ -293,7 +329,7 @@ class _Verification:
         stored = RestoreContext(
             written_tokens=self._l3_tokens_written(sample),
             has_l3=None if sample is None else sample.l3_query_tokens is not None,
-            l2_capacity_tokens=None if sample is None else sample.l2_capacity_tokens,
+            l2_capacity_tokens=self._capacity_of_one_rank(sample.l2_capacity_tokens if sample else None),
             after_restart=self._options.restart,
             hash_seed=self._subject.spec.env.get("PYTHONHASHSEED"),
             pool_lost=self._loses_pool,
@@ -390,15 +426,16 @@ class _Verification:
         return True
 
     async def _evict_l1_with_fillers(self) -> bool:
-        """Fills L1 with other prompts, for an engine without a flush, and returns whether that was done.
+        """Fills the main rank's L1 with other prompts, for an engine without a flush, and returns whether that was done.
 
         Sends nothing if the engine has an L2, or the size of L1 or of the prompt is unknown.
         """
         sample = await self._scrape()
         tokens = self.steps[0].tokens.prompt  # of the cold step; the other prompts have as many characters
-        if sample is None or not (sample.l1_capacity_tokens and tokens) or sample.l2_capacity_tokens:
+        capacity = self._capacity_of_one_rank(sample.l1_capacity_tokens if sample else None)
+        if sample is None or not (capacity and tokens) or sample.l2_capacity_tokens:
             return False
-        count = math.ceil(PUSH_OUT_FACTOR * sample.l1_capacity_tokens / tokens)
+        count = math.ceil(PUSH_OUT_FACTOR * capacity / tokens)
         self._say(f"pushing the prompt out of L1 with {count} others, since the engine has no flush")
         self.current_step = "pushing the prompt out of L1"
         numbers = iter(
@@ -414,10 +451,15 @@ class _Verification:
                     "max_tokens": 1,
                 }
                 call = call.model_copy(update={"body": {**(call.body or {}), **other}})
-                await self._subject.send_request(call, timeout_seconds=self._options.deadline_seconds)
+                await self._subject.send_request(
+                    call, timeout_seconds=self._options.deadline_seconds, rank=self._main_rank
+                )
 
         await asyncio.gather(*(send_filler_prompts() for _ in range(PUSH_OUT_REQUESTS)))
         return True
+
+    def _capacity_of_one_rank(self, engine_tokens: int | None) -> int | None:
+        return None if engine_tokens is None else engine_tokens // max(1, len(self._ranks))
 
     async def _wait_for_l3_writes(self, wanted_tokens: int) -> None:
         """Waits until the L3 write counter is high enough and stable, or for a fixed time without such a counter.
@@ -452,17 +494,18 @@ class _Verification:
             return None
         return sample.l3_written_tokens - (self._written_before or 0)
 
-    async def _run_step(self, name: StepName) -> VerifyStep:
-        """Sends the prompt once, then records and returns the step. A "restored" step replaces an earlier attempt.
+    async def _run_step(self, name: StepName, rank: Rank | None = None) -> VerifyStep:
+        """Sends the prompt once, by default to the main rank, then records and returns the step.
 
-        Raises ``WorkloadError`` if the driver cannot read the answer.
+        A "restored" step replaces an earlier attempt. Raises ``WorkloadError`` if the driver cannot read the answer.
         """
+        rank = rank or self._main_rank
         self.current_step = name
         self._say(f"asking: {name}")
         before = await self._scrape()
         started = time.perf_counter()
         body = await self._subject.send_request(
-            self._build_completion_call(), timeout_seconds=self._options.deadline_seconds + 5
+            self._build_completion_call(), timeout_seconds=self._options.deadline_seconds + 5, rank=rank
         )
         seconds = time.perf_counter() - started
         try:
@@ -477,7 +520,7 @@ class _Verification:
             ) from None
         if tokens.l1 is None:
             tokens = await self._measure_tokens_by_counters(tokens, before)
-        step = VerifyStep(name, tokens, text, seconds)
+        step = VerifyStep(name, tokens, text, seconds, rank.name if rank else None)
         if name == "restored":  # an attempt before this one did not count
             self.steps = [s for s in self.steps if s.name != "restored"]
         self.steps.append(step)

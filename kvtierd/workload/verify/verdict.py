@@ -8,7 +8,7 @@ from typing import Final, Literal
 from kvtierd.plan.engine import TierTokens
 from kvtierd.plan.model_cache import PoolSupport
 
-StepName = Literal["cold", "warm", "restored", "again"]
+StepName = Literal["cold", "warm", "restored", "again", "shared"]
 
 MIN_RESTORED_SHARE: Final = 0.9
 """Share of what L1 had that must come back from L3. The last blocks may be missing: block sizes differ by tier."""
@@ -16,12 +16,16 @@ MIN_RESTORED_SHARE: Final = 0.9
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class VerifyStep:
-    """One request: which tier served how many tokens of its prompt, and what it generated."""
+    """One request: which tier served how many tokens of its prompt, and what it generated.
+
+    ``rank`` is the data-parallel rank that it was sent to, if the engine has several.
+    """
 
     name: StepName
     tokens: TierTokens
     text: str
     seconds: float
+    rank: str | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -76,7 +80,8 @@ def judge_warm(warm: VerifyStep) -> VerifyFault | None:
             "no-l1-hit",
             f"the same prompt again was not served from L1 ({_format_tier_tokens(tokens)})",
             "the engine's own prefix cache is off, the prompt is shorter than one block (raise --length; hybrid models"
-            " need thousands of tokens), or L1 is too small to keep it",
+            " need thousands of tokens), or L1 is too small to keep it; with data-parallel ranks, the engine's metrics"
+            " must be on, so that verify can keep to one rank",
         )
     if tokens.l2 or tokens.l3:
         return VerifyFault(
@@ -193,6 +198,29 @@ def judge_again(again: VerifyStep) -> VerifyFault | None:
             "L1 is too small, or others use the engine: try when it is quiet",
         )
     return None
+
+
+def judge_shared(wanted: int, restored: VerifyStep, shared: VerifyStep) -> VerifyFault | None:
+    """Returns a fault unless L3 served 90 % of the ``wanted`` tokens to a rank that has not seen the prompt."""
+    tokens = shared.tokens
+    if _is_l1_count_unknown(tokens):
+        return _tiers_unreported_fault(tokens)
+    if is_enough_restored(wanted, shared):
+        return None
+    if tokens.l1 or tokens.l2:
+        return VerifyFault(
+            "rank-ignored",
+            f"the request for rank {shared.rank} was served by a rank that had the prompt already"
+            f" ({_format_tier_tokens(tokens)})",
+            "give --url the engine's own address: a proxy may drop the header that names the rank",
+        )
+    return VerifyFault(
+        "not-shared",
+        f"L3 gave the prompt back to rank {restored.rank}, but only {tokens.l3 or 0} of {wanted} tokens to rank"
+        f" {shared.rank}",
+        "that rank is not in the pool, or names its blocks differently: see kvtierctl status and the engine's log on the"
+        " rank's host, and give all its hosts the same weights and PYTHONHASHSEED",
+    )
 
 
 def _diagnose_failed_restore(tokens: TierTokens, wanted: int, context: RestoreContext) -> VerifyFault:

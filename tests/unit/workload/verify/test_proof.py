@@ -128,7 +128,7 @@ class Driver:
         c = json.loads(text)
         return EngineObservation(
             l1_query_tokens=c["asked_l1"], l1_hit_tokens=c["l1"], l3_query_tokens=c["asked"], l3_hit_tokens=c["l3"],
-            l3_written_tokens=c.get("written"), l1_capacity_tokens=c["capacity"],
+            l3_written_tokens=c.get("written"), l1_capacity_tokens=c["capacity"], rank_progress=c.get("ranks"),
         )  # fmt: skip
 
 
@@ -148,7 +148,9 @@ def simulated_waits(monkeypatch):
     )
 
 
-async def run(engine, *, flush=(HttpCall(path="/flush"),), restarter=None, traits=None, **options):
+async def run(
+    engine, *, flush=(HttpCall(path="/flush"),), restarter=None, traits=None, uses_pool=False, **options
+):
     server = await asyncio.start_server(engine.serve, "127.0.0.1", 0)
     base = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
     spec = UnitSpec(
@@ -156,6 +158,7 @@ async def run(engine, *, flush=(HttpCall(path="/flush"),), restarter=None, trait
         kind="engine",
         name="e",
         argv=(),
+        uses_pool=uses_pool,
         metrics_url=f"{base}/metrics",
         talk=EngineTalk(base_url=base),
     )
@@ -320,3 +323,82 @@ async def test_without_a_flush_other_prompts_push_it_out_of_l1():
     engine = Engine("small l1")
     proof = await run(engine, flush=None)
     assert (proof.fault, engine.flushes, proof.steps[2].tokens.l3) == (None, 0, 1000)
+
+
+class RankedEngine(Engine):
+    """Has an L1 for each of the ranks 2 and 3, and deals requests to them in turn unless they name one."""
+
+    def __init__(self, *faults):
+        super().__init__(*faults)
+        self.l1_by_rank = {2: set(), 3: set()}
+
+    def complete(self, body):
+        rank = 2 if "ignores rank" in self.faults else body.get("rank", 2 + len(self.requests) % 2)
+        pool = self.l3
+        self.l1 = self.l1_by_rank[rank]
+        if rank == 3 and "own l3" in self.faults:
+            self.l3 = set()
+        answer = super().complete(body)
+        self.l1_by_rank[rank], self.l3 = self.l1, pool
+        return answer | ({"text": "wrong"} if rank == 3 and "wrong on one rank" in self.faults else {})
+
+    def flush(self):
+        self.l1_by_rank = {2: set(), 3: set()}
+
+    def metrics(self):
+        counts = super().metrics()
+        return counts | {"ranks": {"2": 0, "3": 0}, "capacity": counts["capacity"] and 2 * counts["capacity"]}
+
+
+@pytest.fixture
+def _rank_field(monkeypatch):
+    monkeypatch.setattr(Driver, "rank_field", "rank", raising=False)
+
+
+async def test_requests_that_name_no_rank_miss_l1():
+    """The control of the tests below."""
+    assert (await run(RankedEngine())).fault.code == "no-l1-hit"
+
+
+@pytest.mark.usefixtures("_rank_field")
+async def test_one_rank_is_proved_and_another_gets_the_prompt_from_l3():
+    proof = await run(RankedEngine(), uses_pool=True)
+    assert (proof.fault, proof.remarks) == (None, ())
+    assert [(s.name, s.rank, s.tokens.l1, s.tokens.l3) for s in proof.steps] == [
+        ("cold", "2", 0, 0),
+        ("warm", "2", 1000, 0),
+        ("restored", "2", 0, 1000),
+        ("again", "2", 1000, 0),
+        ("shared", "3", 0, 1000),
+    ]
+
+
+@pytest.mark.usefixtures("_rank_field")
+@pytest.mark.parametrize(
+    ("faults", "code"),
+    [
+        (("own l3",), "not-shared"),
+        (("ignores rank",), "rank-ignored"),
+        (("wrong on one rank",), "wrong-text"),
+        (("no l1",), None),
+        (("no l1", "own l3"), "not-shared"),
+        (("no l1", "wrong on one rank"), "text-differs"),
+    ],
+)
+async def test_each_fault_of_the_other_rank_has_its_reason(faults, code):
+    proof = await run(RankedEngine(*faults), uses_pool=True)
+    assert (proof.fault and proof.fault.code, proof.steps[-1].name) == (code, "shared")
+
+
+@pytest.mark.usefixtures("_rank_field")
+async def test_an_l3_that_is_not_the_pool_need_not_be_shared():
+    proof = await run(RankedEngine("own l3"))
+    assert proof.fault is None
+    assert "do not share" in proof.remarks[0]
+
+
+@pytest.mark.usefixtures("_rank_field")
+async def test_other_prompts_fill_the_l1_of_one_rank_only():
+    engine = RankedEngine("small l1")
+    assert (await run(engine, flush=None)).fault is None
+    assert [body["rank"] for body in engine.requests if body["max_tokens"] == 1] == [2] * 5
