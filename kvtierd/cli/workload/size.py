@@ -104,15 +104,15 @@ def size(
         int, typer.Option("--pp", min=1, max=1024, help="Pipeline parallel.", rich_help_panel=_ENGINE_PANEL)
     ] = 1,
     dp: Annotated[
-        int,
+        int | None,
         typer.Option(
             "--dp",
             min=1,
             max=1024,
-            help="Data parallel: engines on this host.",
+            help="Data parallel: engines on this host; default: the log's, or 1.",
             rich_help_panel=_ENGINE_PANEL,
         ),
-    ] = 1,
+    ] = None,
     dtype: Annotated[
         str | None,
         typer.Option(
@@ -292,7 +292,8 @@ def size(
         config=config,
         # With --tp and --pp at their defaults the cards count as not given, so that a log can supply them.
         cards=cards or (tp * pp if tp * pp > 1 else None),
-        spread=Parallelism(tp, pp, dp),
+        spread=Parallelism(tp, pp, dp or 1),
+        is_data_size_given=dp is not None,
         dtype=dtype,
         block_tokens=block_size,
         requests=requests,

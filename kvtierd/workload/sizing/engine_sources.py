@@ -66,9 +66,7 @@ def read_log_figure(
     return dataclasses.replace(figure, notes=(*figure.notes, skipped)) if skipped else figure
 
 
-def read_metrics_figure(
-    url_or_path: str, drivers: Mapping[str, EngineDriver], *, cards: int, replicas: int
-) -> TokenFigure:
+def read_metrics_figure(url_or_path: str, drivers: Mapping[str, EngineDriver], *, cards: int) -> TokenFigure:
     """Returns the figure from an engine's metrics, at ``http://HOST:PORT[/metrics]`` or in a file with a scrape.
 
     Raises:
@@ -80,7 +78,7 @@ def read_metrics_figure(
     else:
         with reraise_file_errors(WorkloadError, "sizing.unreadable"):
             text = read_text(Path(url_or_path), max_bytes=_MAX_METRICS_BYTES)
-    return figure_of_metrics(text, drivers, cards=cards, replicas=replicas)
+    return figure_of_metrics(text, drivers, cards=cards)
 
 
 async def _scrape(url: str) -> str:

@@ -63,6 +63,7 @@ class SizeRequest:
     evict_low: int | None
     plugin: str | None = None
     engine_version: str | None = None
+    is_data_size_given: bool = True  # if not, the log's replicas count instead of ``spread.data``
 
 
 def estimate(request: SizeRequest) -> Estimate:
@@ -146,7 +147,7 @@ def _read_figures(request: SizeRequest) -> Iterator[TokenFigure]:
         if cards and logged.stages and spread.tensor * spread.pipeline == 1:
             spread = Parallelism(max(1, cards // logged.stages), logged.stages, spread.data)
     if request.metrics is not None:
-        yield read_metrics_figure(request.metrics, drivers, cards=cards or 1, replicas=spread.data)
+        yield read_metrics_figure(request.metrics, drivers, cards=cards or 1)
     if request.config is not None:
         yield _read_config_for_engine(request, request.config, spread, block_tokens)
 
@@ -299,9 +300,10 @@ def _size_and_record_pool(
     """
     result.pool_bytes = kv_bytes
     engine_cards = request.cards or next((figure.cards for figure in result.figures if figure.cards), 1)
+    logged_replicas = max((figure.replicas for figure in result.figures), default=1)
     result.pool = size_pool(
         kv_bytes,
-        cards=engine_cards * request.spread.data,
+        cards=engine_cards * (request.spread.data if request.is_data_size_given else logged_replicas),
         nodes=request.nodes,
         series=request.series,
         evict_high=request.evict_high,

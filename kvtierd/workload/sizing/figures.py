@@ -28,8 +28,8 @@ class TokenFigure:
     unknown: metrics may give only ``kv_tokens``.
 
     ``conditions`` are those of the notes without which the figure misleads; ``conflicts`` are contradictions within the
-    source or with the options. A log also gives ``cards``, pipeline ``stages``, ``block_tokens`` and, if it has several,
-    the figures of all ``engines`` by name.
+    source or with the options. A log also gives ``cards``, pipeline ``stages``, ``block_tokens``, its data-parallel
+    ``replicas`` and, if it has several, the figures of all ``engines`` by name.
     """
 
     source: Source
@@ -44,6 +44,7 @@ class TokenFigure:
     cards: int | None = None
     stages: int | None = None
     block_tokens: int | None = None
+    replicas: int = 1
     engines: tuple[tuple[str, TokenFigure], ...] = ()
     state_bytes: int = 0  # recurrent state per block: part of bytes_per_token, not of bytes_on_cards
     hit_tokens: int | None = None  # the unit of hits, if that is a multiple of the engine's block

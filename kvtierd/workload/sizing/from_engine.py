@@ -244,7 +244,7 @@ def _figure_of_start(
         f"the log has {len(replicas)} data-parallel engines: the one with the least room counts, and --cards is"
         " the cards of one of them"
     )
-    return dataclasses.replace(least, notes=(*least.notes, note))
+    return dataclasses.replace(least, replicas=len(replicas), notes=(*least.notes, note))
 
 
 def _largest_figure(figures: list[tuple[str, TokenFigure]]) -> TokenFigure:
@@ -262,16 +262,13 @@ def _largest_figure(figures: list[tuple[str, TokenFigure]]) -> TokenFigure:
     return dataclasses.replace(best, notes=(*best.notes, f"{remark}: {choice}"))
 
 
-def figure_of_metrics(
-    text: str, drivers: Mapping[str, EngineDriver], *, cards: int, replicas: int = 1
-) -> TokenFigure:
+def figure_of_metrics(text: str, drivers: Mapping[str, EngineDriver], *, cards: int) -> TokenFigure:
     """Returns the figure that a scrape of an engine's metrics gives: tokens for vLLM, bytes too for SGLang.
 
     Args:
         text: One scrape.
         drivers: Those whose ``observe`` may know it.
-        cards: Cards of one engine.
-        replicas: Data-parallel engines whose capacity the scrape adds up (vLLM).
+        cards: Cards of one data-parallel engine.
 
     Raises:
         WorkloadError: ``sizing.metrics``: no driver knows it, or it says nothing of the cache; ``sizing.no-memory``.
@@ -289,6 +286,7 @@ def figure_of_metrics(
             reasons.append(f"{name}: no KV cache capacity in it")
             continue
         # ``l1_capacity_tokens`` is the sum over the replicas, whereas ``kv_tokens`` is that of one.
+        replicas = len(observation.rank_progress or ()) or 1
         tokens = capacity // replicas if observation.kv_tokens is None else capacity
         memory = observation.kv_memory_bytes
         if memory is not None and memory <= 0:
@@ -298,6 +296,14 @@ def figure_of_metrics(
                 code="sizing.no-memory",
             )
         on_cards = None if memory is None else memory * cards / tokens
+        notes = (
+            [] if memory else ["these metrics have no memory size: bytes per token need --log or --config"]
+        )
+        if replicas > 1:
+            notes.append(
+                f"the metrics have {replicas} data-parallel engines: --cards is the cards of one of them, and --dp"
+                " says how many are on this host"
+            )
         figures.append(
             TokenFigure(
                 source="metrics",
@@ -306,9 +312,7 @@ def figure_of_metrics(
                 kv_tokens=tokens,
                 kv_bytes=None if memory is None else memory * cards,
                 details=f"{tokens:,} tokens" + (f", {cards} x {format_size(memory)}" if memory else ""),
-                notes=()
-                if memory
-                else ("these metrics have no memory size: bytes per token need --log or --config",),
+                notes=tuple(notes),
             )
         )
     if (

@@ -129,13 +129,16 @@ class LoggedStart:
         return any(line.has_memory or line.has_capacity for line in self.lines if line.order >= first.order)
 
     def _lines_of_replica(self, replica: str) -> list[StartLine]:
-        """Returns the replica's lines plus the lines of no replica, except sizes that the replica logs itself."""
+        """Returns the replica's lines plus the lines of no replica, except sizes that the replica logs itself.
+
+        A line with the configuration holds for all replicas: vLLM logs it in the first one only.
+        """
         has_own_memory = any(writer.replica == replica for writer in self.memory_writers)
         has_own_capacity = any(writer.replica == replica for writer in self.capacity_writers)
         lines = []
         for line in self.lines:
             is_superseded = (has_own_memory and line.has_memory) or (has_own_capacity and line.has_capacity)
-            is_shared = not line.writer.replica and not is_superseded
+            is_shared = (not line.writer.replica or line.facts.begins) and not is_superseded
             if line.writer.replica == replica or is_shared:
                 lines.append(line)
         return lines

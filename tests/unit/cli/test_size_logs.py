@@ -147,6 +147,24 @@ def test_cards_that_contradict_the_log(size, lines, given, counted):
     )
 
 
+def test_the_configuration_that_only_the_first_rank_logs_holds_for_all(size):
+    lines = [
+        f"(APIServer pid=1) {INFO}non-default args: {{'model': '/m', 'data_parallel_size': 2}}",
+        f"(EngineCore_DP0 pid=2) {INFO}Initializing a V1 LLM engine (v0.30.0) with config: tensor_parallel_size=1, x=1",
+        *(f"(EngineCore_DP{rank} pid={rank + 2}) {line}" for line in bare() for rank in (0, 1)),
+    ]
+    assert size(lines)["bytes_per_token"] == 64 * KIB
+
+
+@pytest.mark.parametrize(("options", "cards"), [((), 4), (("--dp", 1), 2), (("--dp", 4), 8)])
+def test_the_pool_is_spread_over_the_cards_of_all_logged_ranks(size, options, cards):
+    arguments = "server_args={'tp_size': 4, 'pp_size': 1, 'dp_size': 1, 'attn_dp_size': 2, 'x': 1}"
+    lines = [arguments, *sglang(ranks=("DP0 TP0", "DP0 TP1", "DP1 TP2", "DP1 TP3"))]
+    sized = size(lines, "--requests", 100, "--input", 4000, "--output", 1000, *options)
+    assert sized["bytes_per_token"] == 128 * KIB
+    assert sized["dram_bytes"] == cards * sized["dram_size_per_card"]
+
+
 def test_sglang_replicas_and_uneven_stages(size):
     arguments = "server_args=ServerArgs(tp_size=2, pp_size=1, dp_size=2, enable_dp_attention=True)"
     assert size([arguments, *sglang(ranks=("DP0 TP0", "DP1 TP1"))])["bytes_per_token"] == 64 * KIB

@@ -18,7 +18,11 @@ def read_start(text: str) -> StartFacts | None:
         tensor, stages, replicas = (
             _parse_int_setting(text, name) for name in ("tp_size", "pp_size", "dp_size")
         )
-        if tensor and replicas and _DP_ATTENTION.search(text):  # the replicas divide tp_size among them
+        attention_replicas = _parse_int_setting(text, "attn_dp_size") or 1  # from 1.0 on; dp_size is then 1
+        if attention_replicas > 1:
+            replicas = attention_replicas
+        # With data-parallel attention, the replicas divide tp_size among them.
+        if tensor and replicas and (attention_replicas > 1 or _DP_ATTENTION.search(text)):
             tensor = max(1, tensor // replicas)
         return StartFacts(
             begins="server",

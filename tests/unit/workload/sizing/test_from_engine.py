@@ -251,8 +251,10 @@ def test_recorded_metrics() -> None:
 
 
 def test_metrics_without_memory_say_only_tokens_and_data_parallel_engines_are_taken_apart() -> None:
-    info = 'vllm:cache_config_info{{block_size="128",engine="{}",num_gpu_blocks="100",kv_cache_memory_bytes="None"}} 1.0\n'
-    found = figure_of_metrics(info.format(0) + info.format(1), DRIVERS, cards=1, replicas=2)
+    info = 'vllm:cache_config_info{{block_size="128",engine="{}",num_gpu_blocks="200",kv_cache_memory_bytes="None"}} 1.0\n'
+    progress = 'vllm:prompt_tokens_total{{engine="{}"}} 0.0\n'
+    text = "".join(line.format(rank) for line in (info, progress) for rank in (0, 1))
+    found = figure_of_metrics(text, DRIVERS, cards=1)
     assert (found.kv_tokens, found.bytes_per_token, found.kv_bytes) == (12_800, None, None)
     assert found.notes
 
