@@ -34,13 +34,24 @@ class FakeOpenAi:
     """
 
     def __init__(
-        self, *, ttft=0.0, gap=0.0, fault="", every=1, models=("fake",), tokens=None, metrics=True, early=True
+        self,
+        *,
+        ttft=0.0,
+        gap=0.0,
+        fault="",
+        every=1,
+        models=("fake",),
+        tokens=None,
+        metrics=True,
+        early=True,
+        ranks=1,
     ):
         self.ttft, self.gap, self.fault, self.every, self.models = ttft, gap, fault, every, models
         self.tokens, self.metrics = tokens, metrics
         self.bodies, self.at, self.running, self.max_running = [], [], 0, 0
         self.seen, self.looked_up, self.hits = set(), 0, 0
         self.early = early  # a comment and the role come at once; else with the first token, as from vLLM
+        self.ranks, self.named_ranks = ranks, []  # data-parallel ranks, as vLLM has them
         self.after = 0  # requests without faults before the first with one
 
     def app(self):
@@ -70,6 +81,7 @@ class FakeOpenAi:
         return web.Response(
             text=f'vllm:prefix_cache_queries_total{{engine="0"}} {self.looked_up}\n'
             f'vllm:prefix_cache_hits_total{{engine="0"}} {self.hits}\n'
+            + "".join(f'vllm:prompt_tokens_total{{engine="{rank}"}} 0\n' for rank in range(self.ranks))
         )
 
     async def _chat(self, request):
@@ -83,6 +95,7 @@ class FakeOpenAi:
     async def _answer(self, request, *, chat):
         body = await request.json()
         self.bodies.append(body)
+        self.named_ranks += request.headers.getall("X-data-parallel-rank", [])
         self.at.append(time.monotonic())
         self.running += 1
         self.max_running = max(self.max_running, self.running)

@@ -11,6 +11,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal
 
+from kvtierd.engines.ranks import Rank
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.load.events import DONE, EventParser, error_text, parse_chunk
 from kvtierd.workload.load.http_stream import (
@@ -188,16 +189,22 @@ class OpenAiClient:
         *,
         max_tokens: int,
         timeout_seconds: float,
+        rank: Rank | None = None,
     ) -> TimedResponse:
-        """Sends one streamed request. Server and network errors are returned in ``failure``, not raised."""
-        body = json.dumps(
-            request_body(dialect, model, messages, max_tokens=max_tokens) | self._extra, ensure_ascii=False
-        ).encode("utf-8", errors="replace")
+        """Sends one streamed request. Server and network errors are returned in ``failure``, not raised.
+
+        Without a ``rank``, the server chooses one.
+        """
+        fields = request_body(dialect, model, messages, max_tokens=max_tokens) | self._extra
+        fields.update(rank.fields if rank else {})
+        body = json.dumps(fields, ensure_ascii=False).encode("utf-8", errors="replace")
         answer = TimedResponse(time.perf_counter())
         sink = _StreamSink(answer)
         try:
             async with asyncio.timeout(timeout_seconds):
-                await self._streams.send_request("POST", PATHS[dialect.api], body, sink)
+                await self._streams.send_request(
+                    "POST", PATHS[dialect.api], body, sink, rank.headers if rank else None
+                )
             sink.end()
         except TimeoutError:
             answer.failure = RequestFailure("timeout", f"no complete response within {timeout_seconds:g} s")

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from kvtierd.base.http import fetch_text
+from kvtierd.engines.ranks import Rank, list_ranks
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 
@@ -97,14 +98,22 @@ class EngineCounters:
         return f"{self.url}, read as {self._driver.name}"
 
     async def read(self) -> TierCounts:
-        """Scrapes the counters once.
+        """Scrapes the counters once. Raises as ``_observe``."""
+        return TierCounts.from_observation(await self._observe())
+
+    async def read_ranks(self) -> tuple[Rank, ...]:
+        """Returns the engine's data-parallel ranks, if it has several. Raises as ``_observe``."""
+        return list_ranks(self._driver, await self._observe())
+
+    async def _observe(self) -> EngineObservation:
+        """Scrapes the metrics once.
 
         Raises:
             WorkloadError: ``load.metrics``: they cannot be read.
         """
         try:
             text = await fetch_text(self.url, timeout_seconds=5.0)
-            return TierCounts.from_observation(self._driver.observe(text))
+            return self._driver.observe(text)
         except (KvtierError, ValueError) as error:
             raise WorkloadError(
                 f"the hit counters at {self.url} cannot be read: {getattr(error, 'message', error)}",

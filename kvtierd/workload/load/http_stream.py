@@ -110,8 +110,15 @@ class HttpConnectionPool:
         self._idle: collections.deque[_HttpConnection] = collections.deque()
         self._tls = ssl.create_default_context() if origin.scheme == "https" else None
 
-    async def send_request(self, method: str, path: str, body: bytes, sink: ResponseSink) -> None:
-        """Sends one request and feeds the whole response to ``sink``.
+    async def send_request(
+        self,
+        method: str,
+        path: str,
+        body: bytes,
+        sink: ResponseSink,
+        headers: Mapping[str, str] | None = None,
+    ) -> None:
+        """Sends one request, with ``headers`` beside the pool's, and feeds the whole response to ``sink``.
 
         If the server has just closed an idle connection, the request is retried on another.
 
@@ -119,7 +126,7 @@ class HttpConnectionPool:
             HttpFaultError: no connection, no HTTP, or the answer was cut off.
             Exception: what ``sink`` raised.
         """
-        request = self._encode_request(method, path, body)
+        request = self._encode_request(method, path, body, {**self._headers, **(headers or {})})
         while self._idle:
             connection = self._idle.pop()
             if connection.is_usable:
@@ -135,13 +142,13 @@ class HttpConnectionPool:
         while self._idle:
             self._idle.pop().abort()
 
-    def _encode_request(self, method: str, path: str, body: bytes) -> bytes:
+    def _encode_request(self, method: str, path: str, body: bytes, headers: Mapping[str, str]) -> bytes:
         lines = [
             f"{method} {self.origin.prefix}{path} HTTP/1.1",
             f"Host: {self.origin.authority}",
             "Accept: text/event-stream, application/json",
             "Accept-Encoding: identity",
-            *(f"{name}: {value}" for name, value in self._headers.items()),
+            *(f"{name}: {value}" for name, value in headers.items()),
         ]
         if method != "GET":
             lines += ["Content-Type: application/json", f"Content-Length: {len(body)}"]

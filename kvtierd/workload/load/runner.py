@@ -14,6 +14,7 @@ from typing import Any, Final, Literal
 
 import kvtierd
 from kvtierd.base.tasks import BackgroundTasks, suppress_and_log, survive_errors
+from kvtierd.engines.ranks import Rank
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.load import arrivals
 from kvtierd.workload.load.client import Api, Dialect, OpenAiClient, TimedResponse
@@ -211,30 +212,43 @@ class LoadRun:
             timeout_seconds=settings.request_seconds,
         )
         self._notes += notes
+        ranks = await self._counters.read_ranks() if self._counters else ()
+        if ranks:
+            self._notes.append(
+                f"the engine has {len(ranks)} data-parallel ranks with an L1 each: a repeated prompt misses L1 unless"
+                " it is sent to the same rank"
+            )
         if settings.warm_up:
-            await self._warm_up(seed)
+            await self._warm_up(seed, ranks)
         if self._counters is not None:
             # Read last, so that the requests above do not count in the hit rates.
             self._initial_counts = await self._counters.read_settled()
 
-    async def _warm_up(self, seed: str) -> None:
-        """Sends unmeasured filler prompts as long as the dataset's first prompts. Failures only add a note."""
+    async def _warm_up(self, seed: str, ranks: Sequence[Rank]) -> None:
+        """Sends unmeasured filler prompts as long as the dataset's first prompts, and at least one to each rank.
+
+        Failures only add a note.
+        """
         settings = self._settings
+        count = max(settings.warm_up, len(ranks))
         lengths = [len("".join(s.questions()[:1])) for s in self._sessions[: settings.warm_up]]
-        self._say(f"warming up with {settings.warm_up} other prompts")
+        self._say(f"warming up with {count} other prompts")
         limit = asyncio.Semaphore(settings.concurrency or settings.warm_up)
 
         async def send_warm_up_prompt(number: int) -> TimedResponse:
             async with limit:
                 text = warm_up_text(f"{seed}-{number}", lengths[number % len(lengths)])
-                return await self._send_request([{"role": "user", "content": text}], WARM_UP_TOKENS)
+                rank = ranks[number % len(ranks)] if ranks else None
+                return await self._send_request([{"role": "user", "content": text}], WARM_UP_TOKENS, rank)
 
-        answers = await asyncio.gather(*(send_warm_up_prompt(n) for n in range(settings.warm_up)))
+        answers = await asyncio.gather(*(send_warm_up_prompt(n) for n in range(count)))
         failed = [a.failure for a in answers if a.failure]
         if failed:
             self._notes.append(f"{len(failed)} of {len(answers)} warm-up requests failed: {failed[0].text}")
 
-    async def _send_request(self, messages: list[dict[str, str]], max_tokens: int) -> TimedResponse:
+    async def _send_request(
+        self, messages: list[dict[str, str]], max_tokens: int, rank: Rank | None = None
+    ) -> TimedResponse:
         settings = self._settings
         return await self._client.send_request(
             self._dialect,
@@ -242,6 +256,7 @@ class LoadRun:
             messages,
             max_tokens=max_tokens,
             timeout_seconds=settings.request_seconds,
+            rank=rank,
         )
 
     async def _send_load(self, stop: asyncio.Event) -> EndReason:

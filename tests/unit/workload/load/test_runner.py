@@ -11,7 +11,8 @@ import threading
 import pytest
 
 from kvtierd.errors import KvtierError, WorkloadError
-from kvtierd.workload.load.counters import EngineCounters, TierCounts
+from kvtierd.plan.engine import EngineObservation
+from kvtierd.workload.load.counters import EngineCounters
 from kvtierd.workload.load.results import read_requests, read_result
 from kvtierd.workload.load.runner import LoadSettings
 from kvtierd.workload.load.start import RunRequest, read_api_key, run_load
@@ -563,11 +564,19 @@ def test_the_timeline_goes_on_after_a_reading_that_raised(tmp_path, monkeypatch,
     calls = itertools.count(1)
 
     async def fail_the_first_sample(counters):
-        if next(calls) == 3:  # two readings come before the load
+        if next(calls) == 4:  # three readings come before the load
             raise RuntimeError("a driver's bug")
-        return TierCounts(((0, 0),) * 3)
+        return EngineObservation(l1_query_tokens=0, l1_hit_tokens=0)
 
-    monkeypatch.setattr(EngineCounters, "read", fail_the_first_sample)
+    monkeypatch.setattr(EngineCounters, "_observe", fail_the_first_sample)
     result, _ = go(tmp_path, FakeOpenAi(ttft=2.0), serve=simulated, kind="vllm")
     assert len(result["timeline"]) > 2
     assert "sampling the hit counters failed: RuntimeError: a driver's bug" in caplog.text
+
+
+@pytest.mark.parametrize(("warm_up", "ranks"), [(1, ["0", "1", "2"]), (0, [])])
+def test_the_warm_up_reaches_every_rank_and_the_measured_requests_name_none(tmp_path, warm_up, ranks):
+    server = FakeOpenAi(ranks=3)
+    result, _ = go(tmp_path, server, kind="vllm", warm_up=warm_up)
+    assert sorted(server.named_ranks) == ranks
+    assert any("3 data-parallel ranks" in note for note in result["notes"])
