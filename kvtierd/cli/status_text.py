@@ -328,11 +328,19 @@ def _worker_table(workers: Sequence[pb.GatewayWorker], problems: Sequence[str]) 
             state_cell(worker.state),
             worker.model or "-",
             worker.role or "-",
-            worker.url or "-",
+            _worker_address(worker),
             str(worker.requests) if worker.HasField("requests") else "-",
             reason_cell(worker.reason, problems),
         )
     return table
+
+
+def _worker_address(worker: pb.GatewayWorker) -> str:
+    """Returns the worker's URL, with a range of ports if each of its ranks has one."""
+    if not worker.rank_urls:
+        return worker.url or "-"
+    _, _, last_port = worker.rank_urls[-1].rpartition(":")
+    return f"{worker.url}-{last_port}"
 
 
 def _client_table(reply: pb.StatusReply) -> FittedTable:

@@ -33,10 +33,14 @@ async def call_engine(
     talk = spec.talk or EngineTalk()
     if talk.base_url is None:
         raise UnitError(f"{spec.id} serves no HTTP", code="engine.no-http")
+    base_url = talk.base_url
+    if rank is not None and rank.name in talk.rank_urls:
+        base_url = talk.rank_urls[rank.name]
+        rank = None  # that server has no other
     key = None if call.bearer_file is None else _read_api_key(spec, call.bearer_file)
     try:
         answer = await http_request(
-            talk.base_url + call.path,
+            base_url + call.path,
             timeout_seconds=timeout_seconds,
             max_body_bytes=MAX_ANSWER_BYTES,
             method=call.method,

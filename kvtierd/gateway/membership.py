@@ -19,6 +19,7 @@ from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
 from kvtierd.errors import ClusterError
 from kvtierd.gateway.compat import RestartClaim
 from kvtierd.gateway.local import LocalGateway
+from kvtierd.gateway.ranks import list_rank_urls
 from kvtierd.gateway.wire import confirmation_from_wire, report_to_wire
 from kvtierd.gateway.workers import (
     Confirmation,
@@ -561,4 +562,5 @@ def worker_message(node: str, entry: EngineEntry, answers: Mapping[str, Confirma
         requests = sum_known(answer.routed.get(worker.id) for answer in answers.values())
         message.MergeFrom(pb.GatewayWorker(url=worker.url, role=worker.role, requests=requests))
         message.handover = worker.handover
+        message.rank_urls.extend(list_rank_urls(worker))
     return message

@@ -17,17 +17,20 @@ def rank_id(engine_id: str, rank: int) -> str:
     return f"{engine_id}{_SEPARATOR}{rank}"
 
 
+def list_rank_urls(engine: Worker) -> list[str]:
+    """Returns the address of each rank's server; empty unless each has its own."""
+    scheme_and_host, _, _ = engine.url.rpartition(":")
+    return [f"{scheme_and_host}:{port}" for port in engine.rank_ports]
+
+
 def split_by_port(engines: Iterable[Worker]) -> list[Worker]:
-    """Returns a worker for each HTTP port of the engines."""
+    """Returns a worker for each HTTP port of the engines. That of an engine's first port keeps the engine's id."""
     workers = []
     for engine in engines:
-        scheme_and_host, _, _ = engine.url.rpartition(":")
-        # The first port keeps the engine's id, under which a release before 0.6 has listed it. A gateway drops a worker
-        # whose id changes.
-        workers.append(engine.model_copy(update={"rank_ports": ()}))
-        for number, port in enumerate(engine.rank_ports[1:], start=1):
-            of_rank = {"id": rank_id(engine.id, number), "url": f"{scheme_and_host}:{port}", "rank_ports": ()}
-            workers.append(engine.model_copy(update=of_rank))
+        first = engine.model_copy(update={"rank_ports": ()})
+        workers.append(first)
+        for number, url in enumerate(list_rank_urls(engine)[1:], start=1):
+            workers.append(first.model_copy(update={"id": rank_id(engine.id, number), "url": url}))
     return workers
 
 

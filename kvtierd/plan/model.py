@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal, Self
 
 from pydantic import Field, model_validator
@@ -214,6 +214,16 @@ class EngineTalk(Record):
     rank_urls: dict[str, str] = Field(default_factory=dict, exclude_if=lambda value: not value)
 
 
+def list_metrics_urls(
+    metrics_url: str | None, base_url: str, rank_urls: Mapping[str, str]
+) -> tuple[str, ...]:
+    """Returns where an engine's metrics are: ``metrics_url``, or the same path on each rank's own server."""
+    if not metrics_url:
+        return ()
+    path = metrics_url.removeprefix(base_url)
+    return tuple(url + path for url in rank_urls.values()) or (metrics_url,)
+
+
 class Resources(Record):
     """A unit's CPU affinity, priority and memory limit. Empty means the kernel's default.
 
@@ -370,13 +380,9 @@ class UnitSpec(Record):
 
     @property
     def metrics_urls(self) -> tuple[str, ...]:
-        """Where an engine's metrics are: ``metrics_url``, or the same path on each rank's own server."""
-        if not self.metrics_url:
-            return ()
-        if self.talk is None or not self.talk.rank_urls:
-            return (self.metrics_url,)
-        path = self.metrics_url.removeprefix(self.talk.base_url or "")
-        return tuple(url + path for url in self.talk.rank_urls.values())
+        """Where an engine's metrics are, on all its servers."""
+        talk = self.talk or EngineTalk()
+        return list_metrics_urls(self.metrics_url, talk.base_url or "", talk.rank_urls)
 
     def accepts(self, digest: str) -> bool:
         """Returns whether a process with this digest needs no restart: it is ``digest`` or ``earlier_digest``.

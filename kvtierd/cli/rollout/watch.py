@@ -289,7 +289,7 @@ class RolloutWatch:
             return self._fetch_plan() if error.stable_code == "control.unsupported" else None
 
     def _fetch_plan(self) -> NodePlan:
-        return NodePlan.from_stored(json.loads(self._client.get_plan().plan_json))
+        return NodePlan.from_stored(json.loads(self._client.get_plan(all_fields=True).plan_json))
 
     def _fetch_status(self) -> pb.StatusReply:
         """Returns the daemon's status, retrying through a restart of the daemon, which does not affect the units.

@@ -674,7 +674,7 @@ class WorkerCount(_message.Message):
     def __init__(self, model: _Optional[str] = ..., role: _Optional[str] = ..., routed: _Optional[int] = ..., engines: _Optional[int] = ...) -> None: ...
 
 class GatewayWorker(_message.Message):
-    __slots__ = ("node", "unit", "url", "role", "state", "reason", "requests", "model", "handover")
+    __slots__ = ("node", "unit", "url", "role", "state", "reason", "requests", "model", "handover", "rank_urls")
     NODE_FIELD_NUMBER: _ClassVar[int]
     UNIT_FIELD_NUMBER: _ClassVar[int]
     URL_FIELD_NUMBER: _ClassVar[int]
@@ -684,6 +684,7 @@ class GatewayWorker(_message.Message):
     REQUESTS_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     HANDOVER_FIELD_NUMBER: _ClassVar[int]
+    RANK_URLS_FIELD_NUMBER: _ClassVar[int]
     node: str
     unit: str
     url: str
@@ -693,7 +694,8 @@ class GatewayWorker(_message.Message):
     requests: int
     model: str
     handover: str
-    def __init__(self, node: _Optional[str] = ..., unit: _Optional[str] = ..., url: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., requests: _Optional[int] = ..., model: _Optional[str] = ..., handover: _Optional[str] = ...) -> None: ...
+    rank_urls: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, node: _Optional[str] = ..., unit: _Optional[str] = ..., url: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., requests: _Optional[int] = ..., model: _Optional[str] = ..., handover: _Optional[str] = ..., rank_urls: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class HaltedRestart(_message.Message):
     __slots__ = ("unit", "why")

@@ -6,6 +6,7 @@ import array
 import asyncio
 import contextlib
 import dataclasses
+import itertools
 import json
 import time
 from collections.abc import Mapping, Sequence
@@ -92,19 +93,30 @@ class OpenAiClient:
         origin: the server's address.
         api_key: for ``Authorization``; never shown.
         extra: further fields of every request.
+        rank_origins: if each data-parallel rank has a server, their addresses by rank. Requests go to them in turn.
     """
 
     def __init__(
-        self, origin: ServerOrigin, *, api_key: str | None = None, extra: Mapping[str, Any] | None = None
+        self,
+        origin: ServerOrigin,
+        *,
+        api_key: str | None = None,
+        extra: Mapping[str, Any] | None = None,
+        rank_origins: Mapping[str, ServerOrigin] = {},
     ) -> None:
         self.origin = origin
         headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
         self._streams = HttpConnectionPool(origin, headers=headers)
+        self._rank_streams = {
+            name: HttpConnectionPool(each, headers=headers) for name, each in rank_origins.items()
+        }
+        self._streams_in_turn = itertools.cycle(self._rank_streams.values() or [self._streams])
         self._extra = dict(extra or {})
 
     def close(self) -> None:
         """Aborts the idle connections. Running requests are not affected."""
-        self._streams.close()
+        for streams in (self._streams, *self._rank_streams.values()):
+            streams.close()
 
     async def list_models(self) -> list[str] | None:
         """Fetches the model names from /v1/models. Returns ``None`` if the server has no such route.
@@ -195,6 +207,11 @@ class OpenAiClient:
 
         Without a ``rank``, the server chooses one.
         """
+        if rank is not None and rank.name in self._rank_streams:
+            streams = self._rank_streams[rank.name]
+            rank = None  # that server has no other
+        else:
+            streams = next(self._streams_in_turn)
         fields = request_body(dialect, model, messages, max_tokens=max_tokens) | self._extra
         fields.update(rank.fields if rank else {})
         body = json.dumps(fields, ensure_ascii=False).encode("utf-8", errors="replace")
@@ -202,7 +219,7 @@ class OpenAiClient:
         sink = _StreamSink(answer)
         try:
             async with asyncio.timeout(timeout_seconds):
-                await self._streams.send_request(
+                await streams.send_request(
                     "POST", PATHS[dialect.api], body, sink, rank.headers if rank else None
                 )
             sink.end()

@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import functools
 import itertools
 import time
 from collections.abc import Sequence
 from typing import Any, Final
 
 from kvtierd.base.http import fetch_text
+from kvtierd.base.wording import join_names
 from kvtierd.engines.ranks import Rank, list_ranks
+from kvtierd.engines.scraper import fetch_metrics
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 
@@ -84,18 +87,18 @@ class EngineCounters:
     """Reads the hit counters of one engine.
 
     Args:
-        url: of its Prometheus metrics.
+        urls: of its Prometheus metrics, one for each of its servers.
         driver: parses them.
     """
 
-    def __init__(self, url: str, driver: EngineDriver) -> None:
-        self.url = url
+    def __init__(self, urls: Sequence[str], driver: EngineDriver) -> None:
+        self._urls = urls
         self._driver = driver
 
     @property
     def source(self) -> str:
         """A readable description of the metrics source."""
-        return f"{self.url}, read as {self._driver.name}"
+        return f"{join_names(self._urls)}, read as {self._driver.name}"
 
     async def read(self) -> TierCounts:
         """Scrapes the counters once. Raises as ``_observe``."""
@@ -112,11 +115,11 @@ class EngineCounters:
             WorkloadError: ``load.metrics``: they cannot be read.
         """
         try:
-            text = await fetch_text(self.url, timeout_seconds=5.0)
+            text = await fetch_metrics(self._urls, functools.partial(fetch_text, timeout_seconds=5.0))
             return self._driver.observe(text)
         except (KvtierError, ValueError) as error:
             raise WorkloadError(
-                f"the hit counters at {self.url} cannot be read: {getattr(error, 'message', error)}",
+                f"the hit counters at {join_names(self._urls)} cannot be read: {getattr(error, 'message', error)}",
                 hint="--metrics-url and --engine-kind say where they are and in which form;"
                 " without both a run has no hit rates",
                 code="load.metrics",

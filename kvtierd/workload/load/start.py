@@ -209,7 +209,10 @@ def run_load(
 
     async def execute() -> dict[str, Any]:
         """Creates the client, executes the run with progress messages and signal handling, and returns the result."""
-        client = OpenAiClient(parse_origin(target.url), api_key=api_key, extra=request.extra)
+        rank_origins = {name: parse_origin(url) for name, url in target.rank_urls.items()}
+        client = OpenAiClient(
+            parse_origin(target.url), api_key=api_key, extra=request.extra, rank_origins=rank_origins
+        )
         run = LoadRun(client, request.load, sessions, files, counters=target.counters, about=about, say=say)
         stop = asyncio.Event()
         reporter = spawn("showing the progress", _report_progress(run, say, request.progress_seconds))

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from kvtierd.base.wording import unit_name
 from kvtierd.control.client import ControlClient
 from kvtierd.errors import UnitError, WorkloadError
+from kvtierd.plan.model import list_metrics_urls
 from kvtierd.workload.load.counters import EngineCounters, driver_for
 from kvtierd.workload.load.http_stream import parse_origin
 
@@ -15,13 +17,14 @@ from kvtierd.workload.load.http_stream import parse_origin
 class LoadTarget(NamedTuple):
     """Where to send requests, and where the engine's counters are read, if they can be.
 
-    ``emulated`` is ``None`` for a server that no daemon has described.
+    ``emulated`` is ``None`` for a server that no daemon has described. ``rank_urls`` are as in ``EngineTalk``.
     """
 
     url: str
     counters: EngineCounters | None
     engine: str = ""
     emulated: bool | None = None
+    rank_urls: Mapping[str, str] = {}
 
 
 def address_target(url: str, metrics_url: str | None, kind: str | None) -> LoadTarget:
@@ -42,7 +45,7 @@ def address_target(url: str, metrics_url: str | None, kind: str | None) -> LoadT
     if not kind:
         return LoadTarget(url, None)
     where = metrics_url or url.rstrip("/").removesuffix("/v1") + "/metrics"
-    return LoadTarget(url, EngineCounters(where, driver_for(kind)))
+    return LoadTarget(url, EngineCounters([where], driver_for(kind)))
 
 
 def engine_target(client: ControlClient, name: str) -> LoadTarget:
@@ -53,13 +56,15 @@ def engine_target(client: ControlClient, name: str) -> LoadTarget:
         DaemonUnreachableError: there is no daemon to ask.
     """
     unit = fetch_engine_unit(client, name)
-    base_url = (unit.get("talk") or {}).get("base_url")
+    talk = unit.get("talk") or {}
+    base_url = talk.get("base_url")
     if not base_url:
         raise UnitError(f"the engine {name!r} serves no HTTP here", code="unit.no-http")
-    metrics = unit.get("metrics_url")
+    rank_urls = talk.get("rank_urls", {})
+    metrics_urls = list_metrics_urls(unit.get("metrics_url"), base_url, rank_urls)
     plugin = unit.get("plugin")
-    counters = EngineCounters(metrics, driver_for(plugin)) if metrics and plugin else None
-    return LoadTarget(base_url, counters, name, _fetch_plan(client).get("emulated"))
+    counters = EngineCounters(metrics_urls, driver_for(plugin)) if metrics_urls and plugin else None
+    return LoadTarget(base_url, counters, name, _fetch_plan(client).get("emulated"), rank_urls)
 
 
 def is_emulated_at(client: ControlClient, url: str) -> bool | None:
@@ -79,7 +84,7 @@ def _host_and_port(url: str) -> tuple[str, int]:
 
 
 def _fetch_plan(client: ControlClient) -> dict[str, Any]:
-    return dict(json.loads(client.get_plan().plan_json))
+    return dict(json.loads(client.get_plan(all_fields=True).plan_json))
 
 
 def fetch_engine_unit(client: ControlClient, name: str) -> dict[str, Any]:

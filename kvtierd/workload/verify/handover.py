@@ -66,7 +66,8 @@ async def prove_handover(
     model = decoders[0].model
     decoders = [worker for worker in decoders if worker.model == model]
     # With a bootstrap room, a decode engine never computes a prompt: it fails without the hand-over.
-    counted_urls = [worker.url for worker in decoders if worker.handover != "bootstrap"]
+    counted = [worker for worker in decoders if worker.handover != "bootstrap"]
+    counted_urls = [url for worker in counted for url in worker.rank_urls or [worker.url]]
     computed_before, received_before = await _scrape_prompt_counters(counted_urls, driver)
     body = {
         "model": model,

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import json
 import math
 import random
@@ -20,10 +21,11 @@ from collections.abc import Callable
 from importlib import resources
 
 from kvtierd.base.deadline import WaitLimit, wait_timeout
-from kvtierd.base.http import http_request
+from kvtierd.base.http import fetch_text
 from kvtierd.engines.client import EngineRefusedError
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.ranks import Rank, list_ranks
+from kvtierd.engines.scraper import fetch_metrics
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plan.engine import EngineObservation, HttpCall, TierTokens
 from kvtierd.workload.verify.engine_under_test import EngineUnderTest, miss_memory_seconds
@@ -595,13 +597,12 @@ class _Verification:
 
     async def _scrape(self) -> EngineObservation | None:
         """Scrapes the engine's metrics; ``None`` if they are unavailable."""
-        url = self._subject.spec.metrics_url
-        if url is None:
-            return None
-        with contextlib.suppress(KvtierError, ValueError):
-            answer = await http_request(url, timeout_seconds=SCRAPE_SECONDS)
-            if answer.status == 200:
-                return self._subject.driver.observe(answer.body.decode(errors="replace"))
+        if urls := self._subject.spec.metrics_urls:
+            with contextlib.suppress(KvtierError, ValueError):
+                text = await fetch_metrics(
+                    urls, functools.partial(fetch_text, timeout_seconds=SCRAPE_SECONDS)
+                )
+                return self._subject.driver.observe(text)
         return None
 
     def _record_fault(self, fault: VerifyFault | None) -> bool:

@@ -109,6 +109,8 @@ def test_capacity_of_older_versions(labels: str, capacity: int | None) -> None:
 def test_the_blocks_of_older_versions_are_those_of_all_engines_already() -> None:
     info = 'vllm:cache_config_info{{block_size="128",engine="{}",num_gpu_blocks="200"}} 1.0\n'
     assert read_metrics(info.format(0) + info.format(1)).l1_capacity_tokens == 200 * 128
+    servers = [f"# TYPE vllm:cache_config_info gauge\n{info.format(rank)}" for rank in range(2)]
+    assert read_metrics("\n".join(servers)).l1_capacity_tokens == 2 * 200 * 128
 
 
 def test_an_engine_whose_room_is_unknown_makes_the_sum_unknown() -> None:

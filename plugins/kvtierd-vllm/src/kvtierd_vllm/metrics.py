@@ -73,7 +73,9 @@ def read_metrics(text: str) -> EngineObservation:
         l1_hit_tokens=_sum_samples(samples, _L1_HITS),
         l3_query_tokens=_sum_samples(samples, _L3_QUERIES),
         l3_hit_tokens=_sum_samples(samples, _L3_HITS),
-        l1_capacity_tokens=_capacity_tokens(samples.get(_INFO, ())),
+        l1_capacity_tokens=_capacity_tokens(
+            samples.get(_INFO, ()), servers=max(1, text.count(f"# TYPE {_INFO} "))
+        ),
         l1_used_ratio=max((s.value for s in samples.get(_USED, ())), default=None),
         running=_sum_samples(samples, _RUNNING),
         waiting=_sum_samples(samples, _WAITING),
@@ -141,11 +143,11 @@ def _kv_memory_bytes(infos: Sequence[Sample]) -> int | None:
     return min((int(text) for text in written if text.isdecimal() and int(text) > 0), default=None)
 
 
-def _capacity_tokens(infos: Sequence[Sample]) -> int | None:
+def _capacity_tokens(infos: Sequence[Sample], servers: int) -> int | None:
     """Returns the cache capacity of all data-parallel engines together; ``None`` if it is unknown.
 
     ``kv_cache_size_tokens`` is that of one engine. Older versions have only ``num_gpu_blocks``, which is the sum
-    already, although every engine's series repeats it.
+    over one server's engines already, although the series of each repeats it. All ``servers`` have the same.
     """
     if not infos:
         return None
@@ -153,4 +155,5 @@ def _capacity_tokens(infos: Sequence[Sample]) -> int | None:
     if all(text.isdecimal() for text in own_tokens):
         return sum(map(int, own_tokens))
     blocks, block_tokens = (infos[0].labels.get(name, "") for name in ("num_gpu_blocks", "block_size"))
-    return int(blocks) * int(block_tokens) if blocks.isdecimal() and block_tokens.isdecimal() else None
+    is_known = blocks.isdecimal() and block_tokens.isdecimal()
+    return servers * int(blocks) * int(block_tokens) if is_known else None

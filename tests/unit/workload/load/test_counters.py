@@ -60,7 +60,7 @@ def test_the_timeline():
 
 
 async def test_metrics_that_are_none(unused_tcp_port):
-    counters = EngineCounters(f"http://127.0.0.1:{unused_tcp_port}/metrics", driver_for("vllm"))
+    counters = EngineCounters([f"http://127.0.0.1:{unused_tcp_port}/metrics"], driver_for("vllm"))
     with pytest.raises(WorkloadError) as caught:
         await counters.read()
     assert caught.value.stable_code == "load.metrics"
