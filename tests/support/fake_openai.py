@@ -144,7 +144,7 @@ class FakeOpenAi:
         for index in range(count):
             if index:
                 await asyncio.sleep(self.gap)  # real time: the latency to measure
-            word = f"w{index} "
+            word = "" if self.fault == "unprintable-first" and number == 1 else f"w{index} "
             if fault == "reasoning":
                 data = event(chunk({"reasoning_content": word}))
             elif fault == "utf8":

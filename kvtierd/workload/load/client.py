@@ -181,7 +181,10 @@ class OpenAiClient:
                 max_tokens=2,
                 timeout_seconds=timeout_seconds,
             )
-            if answer.failure is None:
+            # Its two tokens need not be printable: they may be special ones, or a part of a character.
+            if answer.failure is None or (
+                answer.failure.kind == "empty" and answer.usage_count("completion_tokens")
+            ):
                 return dialect, notes
             following = _next_dialect(dialect, answer.failure)
             if following is None:

@@ -286,6 +286,12 @@ def test_a_model_that_is_not_served(tmp_path):
     assert "other, third" in error.why
 
 
+def test_a_first_answer_needs_tokens_but_no_text(tmp_path):
+    assert refused(tmp_path, FakeOpenAi(fault="empty")).stable_code == "load.empty"
+    result, _ = go(tmp_path, FakeOpenAi(fault="unprintable-first"))
+    assert result["summary"]["failed"] == 0
+
+
 def test_a_server_that_limits_the_first_request(tmp_path):
     error = refused(tmp_path, FakeOpenAi(fault="429"))
     assert error.stable_code == "load.rate-limited"
