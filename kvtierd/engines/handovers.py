@@ -1,7 +1,7 @@
-"""Finds a decode engine to which no handover succeeds, although it passes every probe.
+"""Finds a decode engine to which no handover succeeds, and keeps handovers out of the pool's figures.
 
 After one failed transfer, SGLang's prefill engine bans the decode engine until that registers anew. This module restarts
-nothing: the rule ``handover-failing`` does.
+nothing: the rule ``handover-failing`` does. vLLM reports a handover as it reports a load from the pool.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from kvtierd.engines.scraper import TimedObservation
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import HandoverState
 from kvtierd.plan.engine import EngineObservation
+from kvtierd.plan.model import UnitSpec
 
 # When a prefill engine dies, all its requests fail at once. Only failures that go on show a lasting fault.
 MIN_FAILING_SCRAPES: Final = 3
@@ -27,29 +28,31 @@ class HandoverDetector:
 
     def __init__(self) -> None:
         self.state: HandoverState = "unknown"
-        self._first_tokens: int | None = None
+        self._successes: int | None = None
         self._counted_failures = 0
         self._failing_scrapes = 0
         self._first_failure_seconds = 0.0
         self._last_failure_seconds = 0.0
 
     def record_scrape(self, observation: EngineObservation, now_seconds: float) -> None:
-        """Updates ``state`` from the first tokens and the failed handovers since the previous scrape.
+        """Updates ``state`` from the successful and the failed handovers since the previous scrape.
 
         The observation must be without kvtierd's probes, which need no handover.
         """
-        first_tokens = max((observation.ttft_buckets or {}).values(), default=0)
+        successes = observation.handed_over_tokens
+        if successes is None:
+            successes = max((observation.ttft_buckets or {}).values(), default=0)
         # An abort is counted before the failure that it causes, so this difference never rises above its earlier value.
         failures = (observation.failed_handovers or 0) - (observation.aborted_requests or 0)
-        if self._first_tokens is None:
+        if self._successes is None:
             self._reset("unknown", failures)
-        elif first_tokens > self._first_tokens:
+        elif successes > self._successes:
             self._reset("working", failures)
         elif failures > self._counted_failures:
             self._record_failure(failures, now_seconds)
         elif self._failing_scrapes and now_seconds - self._last_failure_seconds >= FORGET_SECONDS:
             self._reset("unknown", failures)
-        self._first_tokens = first_tokens
+        self._successes = successes
 
     def _reset(self, state: HandoverState, failures: int) -> None:
         """Sets ``state``, ends the series of failing scrapes, and takes ``failures`` as the new baseline."""
@@ -90,7 +93,7 @@ class HandoverWatch:
         An error event is added when the handovers begin to fail.
         """
         node = self._node
-        if not self._is_decode_engine(unit_id):
+        if not self.is_decode_engine(unit_id):
             return
         detector = self._detectors.setdefault((unit_id, sample.instance), HandoverDetector())
         was_failing = detector.state == "failing"
@@ -100,7 +103,7 @@ class HandoverWatch:
             return
         problem = (
             "every handover from a prefill engine fails, and so does its request;"
-            f" kvtierctl why {unit_name(unit_id)} says what is done, and the prefill engines' logs have the cause"
+            f" kvtierctl why {unit_name(unit_id)} says what is done, and the engines' logs have the cause"
         )
         node.supervisor.set_problem(
             unit_id, PROBLEM_SOURCE, problem if is_failing else None, outage=True, has_event=True
@@ -112,9 +115,30 @@ class HandoverWatch:
         detector = self._detectors.get((unit_id, self._node.supervisor.instance(unit_id)))
         return detector.state if detector is not None else "unknown"
 
-    def _is_decode_engine(self, unit_id: str) -> bool:
+    def without_handovers(self, unit_id: str, observation: EngineObservation) -> EngineObservation:
+        """Returns a decode engine's observation without L3's lookups and hits, which count its handovers."""
+        if not self.is_decode_engine(unit_id):
+            return observation
+        return observation.model_copy(update={"l3_query_tokens": None, "l3_hit_tokens": None})
+
+    def is_failed_handover(self, unit_id: str, report: EngineObservation) -> bool:
+        """Returns whether a logged failed load is a handover that has failed its request, and so no fault of the pool.
+
+        The scheduler reports both kinds, but the ranks report the pool's too. An engine that recomputes or ignores the
+        failure has no other sign of it, so its reports go on counting as failed loads.
+        """
+        spec = self._find_decode_spec(unit_id)
+        fails_request = spec is not None and spec.on_failed_load == "fails-request"
+        return fails_request and report.failed_load_source == "scheduler"
+
+    def is_decode_engine(self, unit_id: str) -> bool:
+        return self._find_decode_spec(unit_id) is not None
+
+    def _find_decode_spec(self, unit_id: str) -> UnitSpec | None:
+        """Returns the spec with which a decode engine runs; ``None`` for any other unit."""
         planned = self._node.plan.unit(unit_id) if self._node.plan else None
         if planned is None:
-            return False
-        setup = self._node.supervisor.running_spec(planned).setup or planned.setup  # 0.3.0 has recorded none
-        return setup is not None and setup.role == "decode"
+            return None
+        running = self._node.supervisor.running_spec(planned)
+        setup = running.setup or planned.setup  # 0.3.0 has recorded none
+        return running if setup is not None and setup.role == "decode" else None

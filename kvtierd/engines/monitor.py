@@ -45,16 +45,18 @@ class EngineMonitor:
     ) -> None:
         self._node = node
         self.benefits = BenefitWatch(node, pool)
+        self.handovers = HandoverWatch(node)
         self.scraper = EngineScraper(
             functools.partial(fetch_text, keep=True),
-            adjust=self._without_probes,
+            adjust=self._adjust_observation,
             on_sample=self._record_sample,
         )
         self.log_tags = LogTags(Path(node.settings.paths.runtime), node.events.report_damaged_file)
-        self.lines = OutputObserver(node.backend.follow, self.log_tags.tag_of)
+        self.lines = OutputObserver(
+            node.backend.follow, self.log_tags.tag_of, self.handovers.is_failed_handover
+        )
         self._evidence = LoadEvidence(node, pool, open_incidents)
         self.hangs = HangWatch(node, self.scraper, probes, lambda: pool.may_block_calls)
-        self.handovers = HandoverWatch(node)
         self._scraping = Job("scrape engines")
         self._next_scrape_seconds = 0.0
 
@@ -98,7 +100,8 @@ class EngineMonitor:
 
         That can degrade a decode engine, and confirm failed loads that were only logged so far.
         """
-        self.benefits.record_sample(unit_id, sample)
+        if not self.handovers.is_decode_engine(unit_id):  # its handovers would count as the pool's gain
+            self.benefits.record_sample(unit_id, sample)
         self.handovers.record_sample(unit_id, sample)
         self._evidence.record_metrics(unit_id, sample.observation.l3_failed_tokens, monotonic_seconds())
         self._confirm_failed_loads(unit_id)
@@ -106,8 +109,9 @@ class EngineMonitor:
     def _confirm_failed_loads(self, unit_id: str) -> None:
         self.lines.confirm_failed_loads(unit_id, self._evidence.last_sign_seconds(unit_id))
 
-    def _without_probes(self, unit_id: str, observation: EngineObservation) -> EngineObservation:
-        return self.hangs.without_probes(unit_id, observation)
+    def _adjust_observation(self, unit_id: str, observation: EngineObservation) -> EngineObservation:
+        """Returns the observation without kvtierd's probes, and without handovers among L3's figures."""
+        return self.handovers.without_handovers(unit_id, self.hangs.without_probes(unit_id, observation))
 
     async def close(self) -> None:
         self.hangs.cancel()

@@ -320,6 +320,8 @@ class EngineObservation(Record):
         rank_progress: ``progress`` by data-parallel rank, with every rank from the start; ``None`` for a single one.
         failed_handovers, aborted_requests: Transfers of KV from prefill to decode that failed, and the requests that
             clients gave up if the first counts those too. A decode engine that gives no first token meanwhile is restarted.
+        handed_over_tokens: Prompt tokens that a decode engine has received. If set, it shows a successful handover in
+            place of a first token, which some engines also count for a failed request.
         weights_replaced: Its API has been used to load other weights. kvtierd then takes it off the pool.
         paused: Why the engine computes nothing on purpose (sleep mode). It then gets no probe and does not count as hung.
     """
@@ -369,6 +371,7 @@ class EngineObservation(Record):
     failed_handovers: int | None = None
     aborted_requests: int | None = None
     weights_replaced: bool | None = None
+    handed_over_tokens: int | None = None
 
 
 class TierTokens(Record):

@@ -28,6 +28,8 @@ def test_a_real_scrape() -> None:
         "prefill_local_tokens": 7296,
         "prefill_l3_tokens": 7296,
         "queued": 0,
+        "handed_over_tokens": 7296,
+        "failed_handovers": 0,
         "failed_requests": 0,
         "progress": 25040,
         "l1_query_tokens": 25_000,
@@ -173,3 +175,13 @@ http_requests_total{handler="/v1/models",method="GET",status="2xx"} 20
 vllm:request_success_total{finished_reason="error"} 3
 """
     assert read_metrics(text).responses == {"2xx": 88, "4xx": 4, "5xx": 3}
+
+
+def test_a_handover_shows_as_received_tokens_or_as_an_error() -> None:
+    text = """vllm:prompt_tokens_by_source_total{source="local_compute"} 7
+vllm:prompt_tokens_by_source_total{source="external_kv_transfer"} 520
+vllm:request_success_total{finished_reason="abort"} 2
+vllm:request_success_total{finished_reason="error"} 3
+"""
+    observation = read_metrics(text)
+    assert (observation.handed_over_tokens, observation.failed_handovers) == (520, 3)

@@ -40,6 +40,17 @@ def test_the_verdict(scrapes, state):
     assert judge(scrapes) == state
 
 
+@pytest.mark.parametrize(("tokens_each", "state"), [(0, "failing"), (500, "working")])
+def test_received_tokens_decide_where_a_failed_request_has_a_first_token_too(tokens_each, state):
+    detector = HandoverDetector()
+    for count in range(4):
+        observation = EngineObservation(
+            ttft_buckets={math.inf: count}, failed_handovers=count, handed_over_tokens=count * tokens_each
+        )
+        detector.record_scrape(observation, count * 10)
+    assert detector.state == state
+
+
 def test_failures_must_last():
     assert judge("- f f f f f", seconds_between=1) == "unknown"
 

@@ -68,6 +68,7 @@ def read_metrics(text: str) -> EngineObservation:
         rank = sample.labels.get("engine", "")
         progress[rank] = progress.get(rank, 0) + int(sample.value)
     asleep = any(s.labels.get("sleep_state") == "awake" and not s.value for s in samples.get(_SLEEP, ()))
+    external_tokens = _sum_samples(samples, _SOURCES, source="external_kv_transfer")
     return EngineObservation(
         l1_query_tokens=_sum_samples(samples, _L1_QUERIES),
         l1_hit_tokens=_sum_samples(samples, _L1_HITS),
@@ -94,8 +95,11 @@ def read_metrics(text: str) -> EngineObservation:
         ttft_sum_seconds=sum(s.value for s in samples[_TTFT_SUM]) if _TTFT_SUM in samples else None,
         prefill_computed_tokens=_sum_samples(samples, _SOURCES, source="local_compute"),
         prefill_local_tokens=_sum_samples(samples, _SOURCES, source="local_cache_hit"),
-        prefill_l3_tokens=_sum_samples(samples, _SOURCES, source="external_kv_transfer"),
+        prefill_l3_tokens=external_tokens,
         queued=_sum_samples(samples, _REASONS, reason="capacity"),
+        # vLLM does not tell its connectors apart. These two are read only for a decode engine.
+        handed_over_tokens=external_tokens,
+        failed_handovers=_sum_samples(samples, _FINISHED, finished_reason="error"),
     )
 
 
