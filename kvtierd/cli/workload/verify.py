@@ -221,7 +221,7 @@ def _verify_handover(
     """Tests the KV handover through this node's gateway, prints the result, and exits with 1 unless proved.
 
     Without ``key_file``, uses the gateway's API key file from the settings. Raises ``WorkloadError`` if this node has
-    no gateway, the settings have no decode engine, or the first decode engine's plugin is not installed.
+    no gateway, the settings have no prefill or decode engine, or that engine's plugin is not installed.
     """
     from kvtierd.plan.model import NodePlan
     from kvtierd.plugins import load_plugins
@@ -235,7 +235,9 @@ def _verify_handover(
             "this node runs no gateway", hint="run it on a node of [gateway] nodes", code="gateway.not-here"
         )
     written = load_selected_settings(settings)
-    plugin = next((engine.plugin for engine in written.engine if engine.role == "decode"), "")
+    # The settings of a prefill host need not have the decode engines, whose plugin is then taken to be the same.
+    plugins_by_role = {engine.role: engine.plugin for engine in reversed(written.engine)}
+    plugin = plugins_by_role.get("decode") or plugins_by_role.get("prefill", "")
     if (driver := load_plugins().drivers.get(plugin)) is None:
         raise WorkloadError(
             "the settings have no decode engine whose plugin is installed here", code="verify.no-decode"
