@@ -13,7 +13,7 @@ from kvtierd.traffic.outage import ServiceRecord
 
 
 def describe_gateway_outage(
-    record: ServiceRecord, gateway_node: str, *, engines: int, can_serve: bool
+    record: ServiceRecord, gateway_node: str, *, engines: int, can_serve: bool, missing_role: str = ""
 ) -> str:
     """Describes an outage that a gateway has seen. ``engines`` counts those of the model, ready or not."""
     nodes = join_names(record.changed_nodes)
@@ -22,7 +22,9 @@ def describe_gateway_outage(
         cause = f"its last engine was removed or renamed on {nodes or 'its node'}"
         advice = f"{rollback if nodes else 'kvtierctl rollback there'}; {_retire_advice(record.model)}"
     elif record.model and not can_serve:
-        cause = "none of its engines is ready"
+        cause = (
+            f"none of its {missing_role} engines is ready" if missing_role else "none of its engines is ready"
+        )
         advice = f"kvtierctl why on {gateway_node} names what each waits for"
     elif record.failure == "401":
         cause = "they lack the key that is asked for since a change"

@@ -36,6 +36,13 @@ class ModelEngines:
     def can_serve(self) -> bool:
         return has_all_roles(self.routed_roles)
 
+    @property
+    def missing_role(self) -> str:
+        """The role without a routed engine, if only prefill or only decode engines are routed; else ""."""
+        if self.can_serve or not self.routed_roles:
+            return ""
+        return "decode" if "prefill" in self.routed_roles else "prefill"
+
 
 def has_all_roles(roles: Collection[str]) -> bool:
     """Returns whether the roles include "both", or "prefill" and "decode", so that a request can be answered."""
@@ -127,7 +134,14 @@ class GatewayTraffic:
             engines = models.get(model, ModelEngines())
             setup = engines.runs | {self._node: short_hash(engines.runs.get(self._node, ""), run or "")}
             is_ready = run is not None and (engines.can_serve or model == NO_MODEL)
-            watch.update(now_seconds, now_unix_seconds, model, setup if model else {}, is_ready=is_ready)
+            watch.update(
+                now_seconds,
+                now_unix_seconds,
+                model,
+                setup if model else {},
+                is_ready=is_ready,
+                lacks_role=bool(engines.missing_role),
+            )
             if model == NO_MODEL or model in models:
                 self._left_seconds.pop(model, None)
             elif model in retired or not self._track_lost_model(model, now_seconds):
@@ -170,7 +184,11 @@ class GatewayTraffic:
                 model=model,
                 failure=record.failure,
                 text=causes.describe_gateway_outage(
-                    record, self._node, engines=engines.engines, can_serve=engines.can_serve
+                    record,
+                    self._node,
+                    engines=engines.engines,
+                    can_serve=engines.can_serve,
+                    missing_role=engines.missing_role,
                 ),
                 changed_nodes=() if is_loading else record.blamed_nodes,
                 change_age_seconds=max(0.0, now_unix_seconds - record.changed_unix_seconds),

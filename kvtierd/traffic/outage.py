@@ -134,10 +134,12 @@ class OutageWatch:
         setup: Mapping[str, str],
         *,
         is_ready: bool,
+        lacks_role: bool = False,
     ) -> None:
         """Updates ``record``: notes a changed setup, begins or ends an outage, and renews the usual rates.
 
         ``model`` is stored only with new usual rates, so ``record`` keeps the old name during a change or an outage.
+        With ``lacks_role``, no request can succeed although some engines are ready, so one server error is an outage.
         """
         if setup != self.record.setup:
             self._record_change(now_seconds, now_unix_seconds, setup)
@@ -146,7 +148,9 @@ class OutageWatch:
         self.is_ready = is_ready
         if self.is_served(now_seconds) or self._have_clients_left(now_seconds):
             self._clear_outage_and_changes(now_seconds)
-        if failure := self._find_failure(now_seconds):
+        if failure := self._find_failure(now_seconds) or (
+            lacks_role and self._find_server_error(now_seconds)
+        ):
             self._update_record(failure=failure, has_outlasted_change=True)
             self._failed_seconds = now_seconds
         elif failure := self._find_failure_across_starts(now_seconds):
@@ -238,6 +242,11 @@ class OutageWatch:
             if failure := self._find_failure_within(seconds, now_seconds):
                 return failure
         return ""
+
+    def _find_server_error(self, now_seconds: float) -> str:
+        """Returns the commonest class of server error in the last ``RECOVERY_SECONDS``; "" if there was none."""
+        recent = self._responses.sum_since(now_seconds - RECOVERY_SECONDS)
+        return max((name for name in SERVER_FAILURES if recent[name]), key=recent.__getitem__, default="")
 
     def _find_failure_across_starts(self, now_seconds: float) -> str:
         """Returns the class of failure of a minute without service in which an engine became ready, else "".

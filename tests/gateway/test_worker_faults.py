@@ -173,6 +173,14 @@ def test_verify_tells_whether_kv_is_handed_over(handover: str, code: int) -> Non
         assert ("no way that a gateway knows" in kvtierctl(node, "reload", "--json")) == (not handover)
         kvtierctl(node, "stop", "ref2")
         assert ask(node.url, "hello").status == 503
+        wait_until(
+            lambda: "none of its decode engines is ready" in " ".join(node.status().problems),
+            20,
+            node.describe,
+        )
+
+        node.configure({"engine": {"ref2": None}})  # as in the settings of a prefill host
+        assert "routes to no decode engine" in node.kvtierctl("verify", "--handover").stderr
 
 
 def test_an_engine_that_stalls_leaves_the_list_while_another_serves() -> None:

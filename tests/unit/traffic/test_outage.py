@@ -5,6 +5,7 @@ import random
 import pytest
 
 from kvtierd.traffic.counts import SERVED, Responses
+from kvtierd.traffic.gateway_source import ModelEngines
 from kvtierd.traffic.outage import OutageWatch, ServiceRecord
 
 
@@ -16,13 +17,15 @@ class Model:
         self.setup = {"a": "run 0"}
         self.watch = OutageWatch(ServiceRecord(model="chat"), self.now)
 
-    def run(self, seconds, per_second=None, *, is_ready=True):
+    def run(self, seconds, per_second=None, *, is_ready=True, lacks_role=False):
         for _ in range(seconds):
             self.now += 1
             self.watch.add_responses(
                 self.now, Responses(per_second() if callable(per_second) else per_second)
             )
-            self.watch.update(self.now, self.now, "chat", self.setup, is_ready=is_ready)
+            self.watch.update(
+                self.now, self.now, "chat", self.setup, is_ready=is_ready, lacks_role=lacks_role
+            )
         return self.watch.record.failure if self.watch.has_failing_clients(self.now) else ""
 
     def change(self, node="a"):
@@ -42,6 +45,28 @@ def test_server_errors_are_an_outage_without_a_change_and_end_with_the_successes
     assert model.run(15, {status: 4}) == status
     assert model.run(5, {SERVED: 4}) == ""
     assert model.run(60, {SERVED: 4}) == ""
+
+
+@pytest.mark.parametrize(("lacks_role", "failure"), [(True, "5xx"), (False, "")])
+def test_without_a_prefill_or_decode_engine_the_first_server_error_is_an_outage(model, lacks_role, failure):
+    model.change()
+    assert model.run(5, {"400": 1}, is_ready=False, lacks_role=lacks_role) == ""
+    assert model.run(1, {"5xx": 1}, is_ready=False, lacks_role=lacks_role) == failure
+    assert model.run(1, {SERVED: 4}) == ""
+
+
+@pytest.mark.parametrize(
+    ("roles", "missing"),
+    [
+        ({"prefill"}, "decode"),
+        ({"decode"}, "prefill"),
+        ({"prefill", "decode"}, ""),
+        ({"both"}, ""),
+        (set(), ""),
+    ],
+)
+def test_the_missing_role(roles, missing):
+    assert ModelEngines(routed_roles=roles).missing_role == missing
 
 
 @pytest.mark.parametrize("status", ["400", "401", "404", "4xx", "unknown"])
