@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes.util
 import os
 import shutil
 import subprocess
@@ -11,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-# Debian's package for each program.
+# Debian's package for each program and shared library.
 PACKAGE_OF_PROGRAM = {
     "ar": "binutils",
     "chromedriver": "chromium-driver",
@@ -22,6 +23,7 @@ PACKAGE_OF_PROGRAM = {
     "git": "git",
     "gpg": "gnupg",
     "ip": "iproute2",
+    "libibverbs.so": "libibverbs1",
     "lintian": "lintian",
     "mandoc": "mandoc",
     "mmdebstrap": "mmdebstrap",
@@ -64,12 +66,18 @@ OUTSIDE_TMP = Condition(
 )
 MICROMAMBA = Condition(lambda: shutil.which("micromamba") is not None, "needs micromamba on PATH")
 
-Requirement = str | Condition  # a string names a program
+Requirement = str | Condition  # a string names a program or a shared library
+
+
+def _is_installed(name: str) -> bool:
+    if name.endswith(".so"):
+        return ctypes.util.find_library(name.removeprefix("lib").removesuffix(".so")) is not None
+    return shutil.which(name) is not None
 
 
 def find_missing_packages(requirements: Iterable[Requirement]) -> list[str]:
     programs = [program for program in requirements if isinstance(program, str)]
-    return sorted({PACKAGE_OF_PROGRAM[program] for program in programs if shutil.which(program) is None})
+    return sorted({PACKAGE_OF_PROGRAM[program] for program in programs if not _is_installed(program)})
 
 
 def explain_unmet(requirements: tuple[Requirement, ...]) -> list[str]:

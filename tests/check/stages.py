@@ -210,7 +210,7 @@ STAGES = (
         32,
         ("make setup-engines", f"pytest -n 2 {BY_FILE} tests/engines"),
         ("engines",),
-        ("g++",),
+        ("g++", "libibverbs.so"),  # Mooncake's transfer engine links it
     ),
     Stage(
         "guide",

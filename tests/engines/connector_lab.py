@@ -27,7 +27,7 @@ import tomllib
 import urllib.request
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar
 
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.model import NodePlan, UnitSpec
@@ -43,6 +43,7 @@ VLLM_ASCEND_0_23 = "vllm-ascend-cpu-0.23"
 
 BLOCK_TOKENS = 128
 ANSWER_TOKENS = 4
+BYTE_TOKENS = range(3, 259)  # of the generated models
 READY_SECONDS = 900.0  # several engines at once on a busy machine
 REQUEST_SECONDS = 90.0
 POLL_SECONDS = 0.5  # asking for the status more often takes a good part of a core from the starting engines
@@ -102,9 +103,9 @@ class RequestError(Exception):
     """The engine gave no answer."""
 
 
-def prompt(seed: int | str, blocks: int = 4) -> list[int]:
+def prompt(seed: int | str, blocks: int = 4, vocabulary: range = BYTE_TOKENS) -> list[int]:
     """Tokens for so many whole blocks and a few more. Prompts of one seed begin alike."""
-    return random.Random(seed).choices(range(3, 259), k=blocks * BLOCK_TOKENS + 8)
+    return random.Random(seed).choices(vocabulary, k=blocks * BLOCK_TOKENS + 8)
 
 
 @dataclasses.dataclass(eq=False)
@@ -118,6 +119,7 @@ class EngineClient:
     headers: dict[str, str] = dataclasses.field(default_factory=dict)
     fields: dict[str, Any] = dataclasses.field(default_factory=dict)
     timeout_seconds: float = REQUEST_SECONDS
+    vocabulary: ClassVar[range] = BYTE_TOKENS  # the tokens that ``ask`` can send
 
     def request(
         self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None

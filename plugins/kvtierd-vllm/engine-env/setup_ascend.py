@@ -95,7 +95,17 @@ STACKS = {
         ),
         with_dependencies=("torch==2.11.0",),
     ),
-    "0.30": Stack("0.30.0", "0.30.0rc2", ("openai-harmony==0.0.8", "setuptools-scm==8.3.1", "wheel==0.48.0")),
+    "0.30": Stack(
+        "0.30.0",
+        "0.30.0rc2",
+        (
+            "openai-harmony==0.0.8",
+            "setuptools-scm==8.3.1",
+            "wheel==0.48.0",
+            # Only prefill and decode engines load it. It needs the host's libibverbs, also over TCP.
+            "mooncake-transfer-engine-non-cuda==0.3.13.post1",
+        ),
+    ),
 }
 
 

@@ -5,7 +5,8 @@ The test creates one of these files in ``$LAB_HOOKS``:
 - ``METHOD``: the next call of that method renames it to ``paused``, and waits until the test has removed that.
 - ``lose-RANK``: that rank's next load first removes one of its keys from the pool, and renames the file to ``lost-RANK``.
 - ``hide-failures``: loads of vllm-ascend report success, for the control that shows the harm.
-- ``fail-transfer``: SGLang's next handover fails, and the file is removed. With ``fail-transfers`` all do.
+- ``fail-transfer``: SGLang's next handover fails, and the file is removed. With ``fail-transfers`` all do, also on vLLM.
+- ``skip-transfers``: vLLM's handovers copy nothing and report success, for the control that shows the harm.
 
 The engine creates ``saved-RANK`` after each save, and ``scheduled-ahead`` when vLLM schedules a request's next step
 before it has the token of the previous one. ``scheduler`` has the classes of vLLM's scheduler.
@@ -93,6 +94,17 @@ def watch_transfers(module):
     module.TransferEngine = WatchedEngine
 
 
+def watch_mooncake(module):
+    class WatchedEngine(module.TransferEngine):
+        def batch_transfer_sync_read(self, *arguments):
+            pause_if_asked("transfer")
+            if (HOOKS / "skip-transfers").exists():
+                return 0
+            return -1 if (HOOKS / "fail-transfers").exists() else super().batch_transfer_sync_read(*arguments)
+
+    module.TransferEngine = WatchedEngine
+
+
 def add_old_pixtral_names(module):
     """vLLM 0.30's LLaVA imports these for a Pixtral, which no test serves. The environment's transformers lacks them."""
     for name in ("PixtralRotaryEmbedding", "position_ids_in_meshgrid"):
@@ -102,6 +114,7 @@ def add_old_pixtral_names(module):
 WATCHERS = {
     "transformers.models.pixtral.modeling_pixtral": add_old_pixtral_names,
     "memcache_hybrid": watch_store,
+    "mooncake.engine": watch_mooncake,
     "sglang.srt.disaggregation.ascend.transfer_engine": watch_transfers,
     "vllm.v1.core.sched.scheduler": watch_scheduler,
 }

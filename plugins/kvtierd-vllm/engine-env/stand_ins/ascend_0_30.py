@@ -1,4 +1,4 @@
-"""Does for the connector of vllm-ascend 0.30 what that version's worker does on an NPU."""
+"""Does for the connectors of vllm-ascend 0.30 what that version's worker does on an NPU."""
 
 from __future__ import annotations
 
@@ -14,16 +14,14 @@ STORE = "vllm_ascend.distributed.kv_transfer.kv_pool.ascend_store"
 
 
 def register() -> None:
-    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
     from vllm.v1.worker import utils
 
     ascend_scheduler.skip_package_init("vllm_ascend.spec_decode")  # it imports the NPU's kernels
     ascend_scheduler.register()
-    KVConnectorFactory.register_connector(
-        "AscendStoreConnector", f"{STORE}.ascend_store_connector", "AscendStoreConnector"
-    )
+    importlib.import_module("vllm_ascend.distributed.kv_transfer").register_connector()
     utils.allocate_kv_cache = with_device_memory(utils.allocate_kv_cache)
     _announce_attention()
+    _configure_handover()
     several_ranks.register()
 
 
@@ -39,3 +37,18 @@ def _announce_attention() -> None:
             return forward(*arguments, **named)
 
     CPUAttentionBackendImpl.forward = announced
+
+
+def _configure_handover() -> None:
+    """Checks the sizes of a prefill or decode engine and builds vllm-ascend's own config, as the NPU's platform does."""
+    from vllm.platforms.cpu import CpuPlatform
+
+    update_for_cpu = CpuPlatform.check_and_update_config
+
+    def update(config: Any) -> None:
+        update_for_cpu(config)
+        if config.kv_transfer_config is not None and config.kv_transfer_config.kv_role != "kv_both":
+            importlib.import_module("vllm_ascend.utils").check_kv_extra_config(config)
+            importlib.import_module("vllm_ascend.ascend_config").init_ascend_config(config)
+
+    CpuPlatform.check_and_update_config = staticmethod(update)

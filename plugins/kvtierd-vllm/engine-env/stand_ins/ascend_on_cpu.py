@@ -1,6 +1,6 @@
-"""A vLLM plugin that gives vLLM on a CPU the AscendStoreConnector and the scheduler of vllm-ascend, and nothing else of it.
+"""A vLLM plugin that gives vLLM on a CPU the KV connectors and the scheduler of vllm-ascend, and nothing else of it.
 
-Both are upstream's, unchanged. What vllm-ascend's worker does for them on an NPU is done here by the module of the
+They are upstream's, unchanged. What vllm-ascend's worker does for them on an NPU is done here by the module of the
 installed version, such as ``ascend_0_13``.
 """
 
@@ -16,6 +16,7 @@ ENVIRONMENT = {
     "TORCH_COMPILE_DISABLE": "1",  # compiling takes minutes
     "VLLM_HOST_IP": "127.0.0.1",
     "GLOO_SOCKET_IFNAME": "lo",
+    "MC_FORCE_TCP": "1",  # Mooncake's connector asks for the transport of the NPU
     "VLLM_NO_USAGE_STATS": "1",
     "DO_NOT_TRACK": "1",
 }

@@ -1,0 +1,66 @@
+"""The shipped example of vLLM's prefill and decode, cut to one rank a side: prefill on node a, decode on node b.
+
+The engines hand KV over with vllm-ascend's connector and Mooncake's real transfer engine, over TCP.
+"""
+
+import string
+from pathlib import Path
+
+from kvtierd.workload.demo import free_ports
+from tests.engines.connector_lab import BYTE_TOKENS, ConnectorLab, EngineClient, Wanted
+from tests.support.gateway_lab import wait_for_workers
+from tests.support.nodes import from_toml, gateway_ports, merge
+
+EXAMPLE = from_toml((Path(__file__).parents[2] / "examples" / "prefill-decode-a2.toml").read_text())
+L1_BLOCKS = 48
+
+_NODE_OF_ROLE = {"prefill": "a", "decode": "b"}
+# The lab has its own hosts, weights, cards and ports, and no containers.
+_REPLACED_KEYS = frozenset({"nodes", "model", "devices", "port", "runner", "image"})
+_A2_POOL = {"placement": "engine", "protocol": "device_rdma"}  # as the example is planned on its hosts
+_ONE_RANK = {"dp_size": 1, "tp_size": 1}
+_VISIBLE_CHARACTERS = sorted(string.digits + string.ascii_letters + string.punctuation)
+
+
+class GatewayClient(EngineClient):
+    """Sends prompts as text, since the gateway refuses tokens. The model's first tokens are ASCII's visible characters."""
+
+    vocabulary = BYTE_TOKENS[: len(_VISIBLE_CHARACTERS)]
+
+    def ask(self, tokens, **fields):
+        text = "".join(_VISIBLE_CHARACTERS[self.vocabulary.index(token)] for token in tokens)
+        return super().ask(tokens, prompt=text, **fields)
+
+
+def _cut_to_one_rank(name, engine):
+    """Returns an engine of the example with one rank and a small L1."""
+    node = _NODE_OF_ROLE[engine["role"]]
+    args = {option: 1 for option in engine["args"] if option.endswith("-parallel-size")}
+    args["kv-transfer"] = {"prefill": _ONE_RANK, "decode": _ONE_RANK, "kv_port": free_ports(1)[0]}
+    args["num-gpu-blocks-override"] = L1_BLOCKS
+    kept = {key: value for key, value in engine.items() if key not in _REPLACED_KEYS}
+    settings = merge(kept, {"nodes": [node], "args": args})
+    settings["args"].setdefault("enable-prefix-caching", None)  # removes the other labs' option
+    return Wanted(name, "async", node=node, settings=settings)
+
+
+class VllmHandoverLab(ConnectorLab):
+    """As in the example, each node has all engines in its settings, and a gateway. ``gateways`` has those by node."""
+
+    def __init__(self, *settings):
+        wanted = [_cut_to_one_rank(name, engine) for name, engine in EXAMPLE["engine"].items()]
+        super().__init__(wanted, {"pool": _A2_POOL}, *settings)
+        tables = {name: engine.node.read_settings()["engine"][name] for name, engine in self.engines.items()}
+        fields = {"model": tables["decode"]["args"]["served-model-name"]}
+        self.gateways = {}
+        for name, node in self.cluster.nodes.items():
+            ports = gateway_ports()
+            node.configure({"engine": tables, "gateway": EXAMPLE["gateway"] | ports})
+            self.gateways[name] = GatewayClient(
+                f"gateway on {name}", "async", self["decode"].model, ports["port"], fields=fields
+            )
+
+    def wait_ready(self):
+        super().wait_ready()
+        for node in self.cluster.nodes.values():
+            wait_for_workers(node, len(self.engines))

@@ -1,0 +1,195 @@
+"""vLLM's prefill and decode from the shipped example, over Mooncake's real transfer: the pool, and lost engines."""
+
+import contextlib
+import json
+import os
+import signal
+import time
+import uuid
+
+import pytest
+from kvtierd_vllm.metrics import read_metrics
+
+from tests.engines.connector_lab import BLOCK_TOKENS, POLL_SECONDS, READY_SECONDS, RequestError, prompt
+from tests.engines.connector_load import BLOCKS, Load, ask_right
+from tests.engines.handover_vllm_lab import L1_BLOCKS, GatewayClient, VllmHandoverLab
+from tests.support.demo_node import kvtierctl
+from tests.support.waiting import wait_until
+
+WHOLE_BLOCKS = BLOCKS * BLOCK_TOKENS
+NOTICE_SECONDS = 20  # for the gateways to drop a lost engine, and for their failures to be scraped
+
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
+
+
+@pytest.fixture(scope="module")
+def lab():
+    with VllmHandoverLab() as started:
+        yield started
+
+
+def new_prompt(blocks=BLOCKS):
+    return prompt(uuid.uuid4().hex, blocks, GatewayClient.vocabulary)
+
+
+def count_received_tokens(engine):
+    return read_metrics(engine.request("GET", "/metrics").decode()).prefill_l3_tokens
+
+
+def ask_for_received_tokens(lab, reference, tokens):
+    """Checks the answer, and returns by engine how many tokens a connector has given it for this prompt."""
+    before = {name: count_received_tokens(engine) for name, engine in lab.engines.items()}
+    ask_right(lab.gateways["a"], reference, tokens)
+    return {name: count_received_tokens(engine) - before[name] for name, engine in lab.engines.items()}
+
+
+@contextlib.contextmanager
+def hook(engine, name):
+    (engine.hooks / name).touch()
+    try:
+        yield
+    finally:
+        (engine.hooks / name).unlink()
+
+
+def is_served(gateway):
+    try:
+        gateway.ask(new_prompt(1))
+    except RequestError:
+        return False
+    return True
+
+
+def wait_until_served(lab):
+    """Waits until the nodes have no problem and each gateway answers."""
+    lab.wait_ready()
+    for gateway in lab.gateways.values():
+        wait_until(lambda gateway=gateway: is_served(gateway), 60, lab.cluster.told, POLL_SECONDS)
+
+
+def test_decode_gets_each_prompt_from_prefill_and_a_second_prefill_comes_from_the_pool(lab, reference):
+    tokens = new_prompt()
+    assert ask_for_received_tokens(lab, reference, tokens) == {"prefill": 0, "decode": len(tokens)}
+
+    for _ in range(3):  # they push it out of both L1s
+        ask_right(lab.gateways["b"], reference, new_prompt(L1_BLOCKS // 3))
+
+    assert ask_for_received_tokens(lab, reference, tokens) == {"prefill": WHOLE_BLOCKS, "decode": len(tokens)}
+    # Decode now has the whole blocks in its L1, and takes only the rest.
+    assert ask_for_received_tokens(lab, reference, tokens) == {
+        "prefill": 0,
+        "decode": len(tokens) - WHOLE_BLOCKS,
+    }
+
+
+def test_a_streamed_chat_is_handed_over_too(lab):
+    gateway, text = lab.gateways["b"], uuid.uuid4().hex * 8
+    body = {
+        **gateway.fields,
+        "messages": [{"role": "user", "content": text}],
+        "max_tokens": 4,
+        "stream": True,
+    }
+    before = count_received_tokens(lab["decode"])
+
+    assert b'"finish_reason":"' in gateway.request("POST", "/v1/chat/completions", body)
+
+    assert count_received_tokens(lab["decode"]) - before > len(text)
+
+
+def test_the_answer_is_wrong_if_the_transfer_copies_nothing(lab, reference):
+    """The control: decode neither computes the prompt nor loads it, although the pool has it."""
+    gateway, tokens = lab.gateways["a"], new_prompt()
+    (lab["prefill"].hooks / "saved-0").unlink(missing_ok=True)
+    lab["prefill"].ask(tokens)
+    wait_until((lab["prefill"].hooks / "saved-0").exists, 60, "the save")
+
+    with hook(lab["decode"], "skip-transfers"):
+        answer = gateway.ask(tokens)
+
+    assert not reference.agrees(gateway.model, tokens, answer.tokens, answer.logprobs)
+
+
+def test_verify_proves_the_pool_and_the_handover_with_its_defaults(lab):
+    node = lab["prefill"].node
+    assert "L3 gave back what was put into it" in kvtierctl(node, "verify", "prefill", "--yes")
+    assert "computed 0 of" in kvtierctl(node, "verify", "--handover")
+
+
+def test_handovers_are_no_hits_of_the_pool(lab, reference):
+    ask_right(lab.gateways["a"], reference, new_prompt())
+    lab["decode"].wait_for_sample()
+
+    status = json.loads(kvtierctl(lab["decode"].node, "status", "--json"))
+
+    hits = {tier["name"]: tier["hit_tokens"] for tier in status["tiers"]}
+    assert (hits["L1"] is not None, hits["L3"], status["benefits"]) == (True, None, [])
+
+
+def test_failing_handovers_are_reported_as_such_and_restart_decode_once(lab):
+    decode = lab["decode"]
+    restarts, began = decode.unit.restarts, time.time()
+
+    def find_events(kind):
+        return [
+            each for each in decode.node.client.events(last=1000) if each.kind == kind and each.at > began
+        ]
+
+    def is_reported():
+        assert not is_served(lab.gateways["b"])
+        return find_events("engine.handover-failing")
+
+    with hook(decode, "fail-transfers"):
+        assert not is_served(lab.gateways["a"])
+        wait_until(lambda: "due to KV load failure" in decode.log(), 60, "vLLM logs a failed load")
+        assert decode.failed_loads() == 0
+        (reported,) = wait_until(is_reported, 120, lab.cluster.told, POLL_SECONDS)
+    wait_until(lambda: decode.unit.restarts > restarts, 120, lab.cluster.told, POLL_SECONDS)
+    wait_until_served(lab)
+
+    assert decode.unit.restarts == restarts + 1
+    print(f"reported after {reported.at - began:.0f} s, served after {time.time() - began:.0f} s")
+
+
+@pytest.mark.parametrize("name", ["decode", "prefill"])
+def test_it_recovers_from_an_engine_that_is_killed_during_a_handover_under_load(lab, reference, name):
+    (other,) = (engine for engine in lab.engines.values() if engine.name != name)
+    old_pid, other_pid = lab[name].unit.pid, other.unit.pid
+    hooks = lab["decode"].hooks
+    outage = f"none of its {name} engines is ready"
+
+    def read_problems():
+        return [" ".join(node.status().problems) for node in lab.cluster.nodes.values()]
+
+    def is_back():
+        problems = read_problems()
+        is_ready = lab[name].unit.state == "ready"
+        assert is_ready or all(problems), "a status is green"
+        return is_ready
+
+    with Load({node: [gateway] * 3 for node, gateway in lab.gateways.items()}, clients=1) as load:
+        wait_until(lambda: sum(request.answer is not None for request in load.requests) >= 6, 120, "load")
+        (hooks / "transfer").touch()
+        wait_until((hooks / "paused").exists, 60, "a transfer begins")
+        os.kill(old_pid, signal.SIGKILL)
+        killed_at = time.monotonic()
+        (hooks / "paused").unlink()
+        wait_until(
+            lambda: all(outage in text for text in read_problems()), 60, lab.cluster.told, POLL_SECONDS
+        )
+        noticed_seconds = time.monotonic() - killed_at
+        assert other.node.kvtierctl("status").returncode == 1 or is_back()
+        wait_until(is_back, READY_SECONDS, lab.cluster.told, POLL_SECONDS)
+        wait_until_served(lab)
+        back_at = time.monotonic()
+        wait_until(lambda: sum(request.began > back_at for request in load.requests) >= 6, 120, "requests")
+
+    failed = [request for request in load.requests if request.error]
+    last_seconds = max(request.ended for request in failed) - killed_at
+    print(
+        f"noticed after {noticed_seconds:.0f} s; {len(failed)} requests failed, the last after {last_seconds:.0f} s"
+    )
+    assert noticed_seconds < NOTICE_SECONDS
+    assert [request.error for request in failed if request.began > back_at] == []
+    assert [request.answer for request in load.requests if request.is_wrong(reference)] == []
+    assert other.unit.pid == other_pid
