@@ -87,6 +87,7 @@ def test_the_example_of_prefill_and_decode_plans_on_each_host(node, role, kv_rol
     direct, store = transfer["kv_connector_extra_config"]["connectors"]
     assert (direct["kv_role"], store["kv_connector"]) == (kv_role, "AscendStoreConnector")
     assert direct["kv_connector_extra_config"][role] == {
-        "dp_size": int(value_after.get("--data-parallel-size", 1)),
+        "dp_size": 1,  # its model has no experts, so it would not start with more
         "tp_size": int(value_after["--tensor-parallel-size"]),
     }
+    assert "engine.kv-split" not in [note["code"] for note in plan["notes"]]

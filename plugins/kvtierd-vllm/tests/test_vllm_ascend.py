@@ -19,11 +19,15 @@ from kvtierd import hookspecs
 from kvtierd.plan.engine import Remarks
 from kvtierd.plan.engine_profile import argument_problems
 from kvtierd.plan.model import HttpProbe, PoolPlan
+from kvtierd.plan.model_cache import ModelCache
 
 DRIVER = VllmAscendDriver()
 
 
 SIDES = {"prefill": {"tp_size": 2}, "decode": {"tp_size": 2}}
+TWO_RANKS = {"data-parallel-size": 2}
+SIDE_OF_TWO_RANKS = {"dp_size": 2, "tp_size": 1}
+DENSE = ModelCache(kind="full", family="qwen3")
 
 
 def launch(**changes: Any) -> Any:
@@ -324,6 +328,33 @@ def test_pipeline_parallelism_works_over_the_pool_since_0_23() -> None:
         made = launch(args=args, version=version)
         assert (refused(made), made.clients) == ([], 2)
         assert ("engine.pipeline-parallel" in noted(made)) == (version is None)
+
+
+@pytest.mark.parametrize(
+    ("args", "decode", "changes", "cause"),
+    [
+        ({"tensor-parallel-size": 2}, {"tp_size": 2}, {}, ""),
+        ({"tensor-parallel-size": 2}, {"tp_size": 1}, {}, "tensor-parallel-size is 2, but"),
+        ({"data-parallel-size": 2}, {"tp_size": 1}, {}, "data-parallel-size is 2, but"),
+        ({"tensor-parallel-size": 4}, {"tp_size": 4}, {}, "from tp_size 2 to 4"),
+        (TWO_RANKS, SIDE_OF_TWO_RANKS, {"cache_by_config": DENSE}, "only a model with experts"),
+        (TWO_RANKS, SIDE_OF_TWO_RANKS, {"cache_by_config": DENSE, "version": "0.13.0"}, ""),
+        (
+            TWO_RANKS,
+            SIDE_OF_TWO_RANKS,
+            {"cache_by_config": DENSE.model_copy(update={"has_experts": True})},
+            "",
+        ),
+        (TWO_RANKS, SIDE_OF_TWO_RANKS, {"cache_by_config": None}, ""),
+    ],
+)
+def test_sizes_of_prefill_and_decode_that_end_the_start_get_a_note(
+    args: dict[str, Any], decode: dict[str, int], changes: dict[str, Any], cause: str
+) -> None:
+    sides = {"prefill": {"tp_size": 2}, "decode": decode}
+    made = launch(role="decode", args={**args, "kv-transfer": sides}, **{"version": "0.30.0", **changes})
+    messages = [note.message for note in made.notes if note.code == "engine.kv-split"]
+    assert [cause in message for message in messages] == ([True] if cause else [])
 
 
 def test_a3_has_the_pool_in_a_process_of_its_own_since_0_35() -> None:

@@ -47,7 +47,12 @@ from kvtierd_vllm.guard_plan import (
 )
 from kvtierd_vllm.hosts import PartPlacement, count_workers, follower_readiness, place_part
 from kvtierd_vllm.importing import import_command
-from kvtierd_vllm.known_failures import find_layerwise_failure, find_recompute_failure, find_stage_failure
+from kvtierd_vllm.known_failures import (
+    find_layerwise_failure,
+    find_recompute_failure,
+    find_split_failure,
+    find_stage_failure,
+)
 from kvtierd_vllm.kv_inputs import ascend_kv_inputs, note_runtime_adapters, with_identity
 from kvtierd_vllm.kv_port import KV_PORT_PURPOSE, count_ports_of_lower_ranks
 from kvtierd_vllm.load_guard.known_code import KNOWN_CODE
@@ -185,6 +190,7 @@ class VllmAscendDriver(VllmServer):
             files += patch_files(context)
             env = merge_env(env, {"PYTHONPATH": patch_directory(context)})
         _check_failure_policy(context, options, transfer, remarks)
+        _check_split(context, options, remarks)
         check_env(context, remarks)
         args = _drop_removed_switches(context, remarks)
         if uses_pool_itself and needs_hybrid_manager(context, options):
@@ -376,6 +382,13 @@ def _check_failure_policy(
     if transfer is None or transfer.kv_load_failure_policy != "recompute" or is_name_overruled:
         return
     if failure := find_recompute_failure(context.version, context.model_cache):
+        failure.add_to(remarks)
+
+
+def _check_split(context: EngineContext, transfer: TransferOptions, remarks: Remarks) -> None:
+    """Adds a note if the sizes of prefill and decode would end the start."""
+    options = options_in_effect(context)
+    if failure := find_split_failure(context.version, context.role, transfer, options, context.model_cache):
         failure.add_to(remarks)
 
 

@@ -11,10 +11,12 @@ from typing import Any, Final, NamedTuple
 from kvtierd.plugin_api import ModelCache, Remarks
 from kvtierd_vllm.arguments import read_count, read_table
 from kvtierd_vllm.forms import parse_release
+from kvtierd_vllm.transfer import DEFAULT_CONNECTOR, OPTIONS_KEY, TransferOptions
 
 _KEYS_HAVE_STAGE_SINCE: Final = (0, 23)
 _REJECTS_RECURRENT_RECOMPUTE_SINCE: Final = (0, 21)
 _ASKS_FOR_PIECEWISE_GRAPHS_SINCE: Final = (0, 18)
+_DENSE_RANKS_STAND_ALONE_SINCE: Final = (0, 14)
 
 
 class KnownFailure(NamedTuple):
@@ -77,3 +79,36 @@ def find_layerwise_failure(version: str | None, options: Mapping[str, Any]) -> K
         "set cudagraph_mode to PIECEWISE or FULL_DECODE_ONLY",
         is_certain=True,
     )
+
+
+def find_split_failure(
+    version: str | None, role: str, transfer: TransferOptions, options: Mapping[str, Any], model: ModelCache
+) -> KnownFailure | None:
+    """Returns a warning if a prefill or decode engine would not start with the sizes in ``kv-transfer``."""
+    side = {"prefill": transfer.prefill, "decode": transfer.decode}.get(role)
+    if side is None:
+        return None
+
+    def warn(cause: str, hint: str) -> KnownFailure:
+        return KnownFailure("engine.kv-split", f"it will not start, because {cause}", hint, is_certain=False)
+
+    for option, key in (("tensor-parallel-size", "tp_size"), ("data-parallel-size", "dp_size")):
+        size, written = read_count(options, option, Remarks()), getattr(side, key)
+        if size != written:
+            return warn(f"{option} is {size}, but {OPTIONS_KEY}.{role}.{key} is {written}", "make them equal")
+    # vLLM sets the data-parallel size of such a rank to 1, and vllm-ascend then compares it with dp_size again.
+    release = parse_release(version)
+    is_dense = bool(model.family) and not model.has_experts
+    if side.dp_size > 1 and is_dense and (release is None or release >= _DENSE_RANKS_STAND_ALONE_SINCE):
+        return warn(
+            f"with role {role}, only a model with experts can have data-parallel ranks",
+            "write an [[engine]] for each rank, with dp_size = 1",
+        )
+    has_default_connector = transfer.kv_connector in {None, DEFAULT_CONNECTOR}
+    prefill, decode = transfer.prefill, transfer.decode
+    if has_default_connector and prefill and decode and prefill.tp_size < decode.tp_size:
+        return warn(
+            f"{DEFAULT_CONNECTOR} cannot hand over from tp_size {prefill.tp_size} to {decode.tp_size}",
+            "give prefill at least the tensor-parallel size of decode",
+        )
+    return None
