@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvtierd.base.http import HttpError, http_request
 from kvtierd.base.secrets.files import MASK, read_secret
-from kvtierd.engines.ranks import Rank
+from kvtierd.engines.ranks import RankAddress
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import EngineTalk, HttpCall, UnitSpec
 
@@ -22,7 +22,7 @@ class EngineRefusedError(UnitError):
 
 
 async def call_engine(
-    spec: UnitSpec, call: HttpCall, *, timeout_seconds: float, rank: Rank | None = None
+    spec: UnitSpec, call: HttpCall, *, timeout_seconds: float, rank: RankAddress | None = None
 ) -> bytes:
     """Sends an HTTP call to the engine, or to one ``rank`` of it, and returns the body of the answer.
 

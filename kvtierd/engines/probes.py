@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from kvtierd.base.foreign import DeadlineCalls, describe_exception
 from kvtierd.engines.client import EngineRefusedError, call_engine
-from kvtierd.engines.ranks import Rank
+from kvtierd.engines.ranks import RankAddress
 from kvtierd.errors import UnitError
 from kvtierd.plan.engine import EmbeddingApi, EngineDriver
 from kvtierd.plan.model import HttpCall, UnitSpec
@@ -41,7 +41,7 @@ class EngineProbes:
         instance: str,
         *,
         timeout_seconds: float,
-        rank: Rank | None = None,
+        rank: RankAddress | None = None,
     ) -> HttpCall | None:
         """Probes an engine that has ``talk.generation``. Returns its request for an embedding, or ``None`` if it generates.
 

@@ -9,7 +9,7 @@ from kvtierd.plan.engine import EngineDriver, EngineObservation
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Rank:
+class RankAddress:
     """A data-parallel rank. A request reaches it with these ``headers``, and these ``fields`` in its JSON body."""
 
     name: str
@@ -17,16 +17,16 @@ class Rank:
     fields: Mapping[str, int] = dataclasses.field(default_factory=dict)
 
 
-def address_rank(driver: EngineDriver | None, name: str) -> Rank | None:
+def address_rank(driver: EngineDriver | None, name: str) -> RankAddress | None:
     """Returns how a request reaches the named rank; ``None`` if the driver knows no way."""
     if header := getattr(driver, "rank_header", ""):
-        return Rank(name, headers={header: name})
+        return RankAddress(name, headers={header: name})
     if (field := getattr(driver, "rank_field", "")) and name.isdecimal():
-        return Rank(name, fields={field: int(name)})
+        return RankAddress(name, fields={field: int(name)})
     return None
 
 
-def list_ranks(driver: EngineDriver | None, observation: EngineObservation | None) -> tuple[Rank, ...]:
+def list_ranks(driver: EngineDriver | None, observation: EngineObservation | None) -> tuple[RankAddress, ...]:
     """Returns the ranks in the engine's metrics to which a request can be sent, lowest first.
 
     An engine without data parallelism has none. A server need not have rank 0.

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from kvtierd.base.tasks import spawn, suppress_and_log
 from kvtierd.engines.hangs.detector import HangDetector, HangLimits, ProcessActivity
-from kvtierd.engines.ranks import Rank
+from kvtierd.engines.ranks import RankAddress
 from kvtierd.errors import UnitError
 from kvtierd.plan.engine import EngineObservation
 
@@ -20,7 +20,7 @@ MAX_RANKS = 1024
 
 @dataclasses.dataclass(slots=True)
 class _WatchedRank:
-    address: Rank
+    address: RankAddress
     detector: HangDetector
     probe: asyncio.Task[None] | None = None
 
@@ -35,7 +35,10 @@ class RankHangWatch:
     """
 
     def __init__(
-        self, ask: Callable[[Rank], Awaitable[object]], now: Callable[[], float], unit: str = "an engine"
+        self,
+        ask: Callable[[RankAddress], Awaitable[object]],
+        now: Callable[[], float],
+        unit: str = "an engine",
     ) -> None:
         self.suspicion = ""
         self._unit = unit
@@ -51,7 +54,7 @@ class RankHangWatch:
 
     def check(
         self,
-        ranks: Sequence[Rank],
+        ranks: Sequence[RankAddress],
         observation: EngineObservation,
         stopped_process: str,
         limits: HangLimits,

@@ -22,7 +22,7 @@ from kvtierd.engines.hangs.probe_filter import ProbeFilter
 from kvtierd.engines.hangs.processes import EngineProcesses
 from kvtierd.engines.hangs.ranks import RankHangWatch
 from kvtierd.engines.probes import EngineProbes
-from kvtierd.engines.ranks import Rank, list_ranks
+from kvtierd.engines.ranks import RankAddress, list_ranks
 from kvtierd.engines.scraper import EngineScraper
 from kvtierd.errors import KvtierError, UnitError
 from kvtierd.node.state import Node
@@ -188,7 +188,7 @@ class _InstanceWatch:
         self.suspicion = detector.suspicion(now, limits) or self._ranks.suspicion
         return reason
 
-    async def _send_probe_to_rank(self, rank: Rank) -> None:
+    async def _send_probe_to_rank(self, rank: RankAddress) -> None:
         """Asks the rank for one token, and tells ``filter`` of the probe. Does nothing without ``talk.generation``."""
         if self._spec.talk is not None and self._spec.talk.generation is not None:
             self.filter.expect_probe()

@@ -12,7 +12,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Literal
 
-from kvtierd.engines.ranks import Rank
+from kvtierd.engines.ranks import RankAddress
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.load.events import DONE, EventParser, error_text, parse_chunk
 from kvtierd.workload.load.http_stream import (
@@ -204,7 +204,7 @@ class OpenAiClient:
         *,
         max_tokens: int,
         timeout_seconds: float,
-        rank: Rank | None = None,
+        rank: RankAddress | None = None,
     ) -> TimedResponse:
         """Sends one streamed request. Server and network errors are returned in ``failure``, not raised.
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from kvtierd.base.http import fetch_text
 from kvtierd.base.wording import join_names
-from kvtierd.engines.ranks import Rank, list_ranks
+from kvtierd.engines.ranks import RankAddress, list_ranks
 from kvtierd.engines.scraper import fetch_metrics
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plan.engine import EngineDriver, EngineObservation
@@ -104,7 +104,7 @@ class EngineCounters:
         """Scrapes the counters once. Raises as ``_observe``."""
         return TierCounts.from_observation(await self._observe())
 
-    async def read_ranks(self) -> tuple[Rank, ...]:
+    async def read_ranks(self) -> tuple[RankAddress, ...]:
         """Returns the engine's data-parallel ranks, if it has several. Raises as ``_observe``."""
         return list_ranks(self._driver, await self._observe())
 

@@ -14,7 +14,7 @@ from typing import Any, Final, Literal
 
 import kvtierd
 from kvtierd.base.tasks import BackgroundTasks, suppress_and_log, survive_errors
-from kvtierd.engines.ranks import Rank
+from kvtierd.engines.ranks import RankAddress
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.load import arrivals
 from kvtierd.workload.load.client import Api, Dialect, OpenAiClient, TimedResponse
@@ -224,7 +224,7 @@ class LoadRun:
             # Read last, so that the requests above do not count in the hit rates.
             self._initial_counts = await self._counters.read_settled()
 
-    async def _warm_up(self, seed: str, ranks: Sequence[Rank]) -> None:
+    async def _warm_up(self, seed: str, ranks: Sequence[RankAddress]) -> None:
         """Sends unmeasured filler prompts as long as the dataset's first prompts, and at least one to each rank.
 
         Failures only add a note.
@@ -247,7 +247,7 @@ class LoadRun:
             self._notes.append(f"{len(failed)} of {len(answers)} warm-up requests failed: {failed[0].text}")
 
     async def _send_request(
-        self, messages: list[dict[str, str]], max_tokens: int, rank: Rank | None = None
+        self, messages: list[dict[str, str]], max_tokens: int, rank: RankAddress | None = None
     ) -> TimedResponse:
         settings = self._settings
         return await self._client.send_request(

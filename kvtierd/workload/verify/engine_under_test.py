@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 from kvtierd.base.wording import unit_name
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.client import call_engine
-from kvtierd.engines.ranks import Rank
+from kvtierd.engines.ranks import RankAddress
 from kvtierd.errors import UsageError, WorkloadError
 from kvtierd.plan.engine import EngineContext, EngineDriver
 from kvtierd.plan.inventory import Inventory
@@ -43,7 +43,7 @@ class EngineUnderTest:
     emulated: bool = False
 
     async def send_request(
-        self, call: HttpCall, *, timeout_seconds: float, rank: Rank | None = None
+        self, call: HttpCall, *, timeout_seconds: float, rank: RankAddress | None = None
     ) -> bytes:
         """Sends the call to the engine, with the API key, and returns the response's body. Raises ``UnitError``.
 

@@ -24,7 +24,7 @@ from kvtierd.base.deadline import WaitLimit, wait_timeout
 from kvtierd.base.http import fetch_text
 from kvtierd.engines.client import EngineRefusedError
 from kvtierd.engines.probes import EngineProbes
-from kvtierd.engines.ranks import Rank, list_ranks
+from kvtierd.engines.ranks import RankAddress, list_ranks
 from kvtierd.engines.scraper import fetch_metrics
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plan.engine import EngineObservation, HttpCall, TierTokens
@@ -145,14 +145,14 @@ class _Verification:
         self.is_restarting = False
         self.l1_only = False
         self.answered = ""
-        self._ranks: tuple[Rank, ...] = ()
+        self._ranks: tuple[RankAddress, ...] = ()
         self._l1_is_off = False
         self._filler_prompt_count = 0  # prompts sent to fill L1; each attempt goes on with new ones
         self._miss_forgotten_at = 0.0
         self._loses_pool = options.restart and subject.holds_pool
 
     @property
-    def _main_rank(self) -> Rank | None:
+    def _main_rank(self) -> RankAddress | None:
         """The rank that gets all requests but that of the shared step; ``None`` for an engine without ranks."""
         return self._ranks[0] if self._ranks else None
 
@@ -496,7 +496,7 @@ class _Verification:
             return None
         return sample.l3_written_tokens - (self._written_before or 0)
 
-    async def _run_step(self, name: StepName, rank: Rank | None = None) -> VerifyStep:
+    async def _run_step(self, name: StepName, rank: RankAddress | None = None) -> VerifyStep:
         """Sends the prompt once, by default to the main rank, then records and returns the step.
 
         A "restored" step replaces an earlier attempt. Raises ``WorkloadError`` if the driver cannot read the answer.

@@ -6,10 +6,10 @@ import pytest
 
 from kvtierd.engines.hangs.detector import HangLimits
 from kvtierd.engines.hangs.ranks import RankHangWatch
-from kvtierd.engines.ranks import Rank
+from kvtierd.engines.ranks import RankAddress
 from kvtierd.plan.engine import EngineObservation
 
-RANKS = (Rank("0"), Rank("1"))
+RANKS = (RankAddress("0"), RankAddress("1"))
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 from types import SimpleNamespace
 
-from kvtierd.engines.ranks import Rank, list_ranks
+from kvtierd.engines.ranks import RankAddress, list_ranks
 from kvtierd.plan.engine import EngineObservation
 
 SEEN = EngineObservation(rank_progress={"10": 0, "8": 5})
@@ -10,8 +10,8 @@ SEEN = EngineObservation(rank_progress={"10": 0, "8": 5})
 
 def test_ranks_come_from_the_metrics_in_numeric_order():
     assert list_ranks(SimpleNamespace(rank_header="X-rank"), SEEN) == (
-        Rank("8", headers={"X-rank": "8"}),
-        Rank("10", headers={"X-rank": "10"}),
+        RankAddress("8", headers={"X-rank": "8"}),
+        RankAddress("10", headers={"X-rank": "10"}),
     )
 
 
