@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvtierd.cli.common import JsonOption, print_json
+from kvtierd.cli.common import JsonOption, print_json, was_given
 from kvtierd.errors import UsageError
 from kvtierd.quantities import MIB, TIB, format_size, parse_size
 
@@ -45,6 +45,7 @@ _POOL_PANEL = "Pool"
 
 
 def size(
+    context: typer.Context,
     log: Annotated[
         Path | None,
         typer.Option(
@@ -104,15 +105,15 @@ def size(
         int, typer.Option("--pp", min=1, max=1024, help="Pipeline parallel.", rich_help_panel=_ENGINE_PANEL)
     ] = 1,
     dp: Annotated[
-        int | None,
+        int,
         typer.Option(
             "--dp",
             min=1,
             max=1024,
-            help="Data parallel: engines on this host; default: the log's, or 1.",
+            help="Data parallel: engines on this host; unless given, those of the log.",
             rich_help_panel=_ENGINE_PANEL,
         ),
-    ] = None,
+    ] = 1,
     dtype: Annotated[
         str | None,
         typer.Option(
@@ -292,8 +293,8 @@ def size(
         config=config,
         # With --tp and --pp at their defaults the cards count as not given, so that a log can supply them.
         cards=cards or (tp * pp if tp * pp > 1 else None),
-        spread=Parallelism(tp, pp, dp or 1),
-        is_data_size_given=dp is not None,
+        spread=Parallelism(tp, pp, dp),
+        is_data_size_given=was_given(context, "dp"),
         dtype=dtype,
         block_tokens=block_size,
         requests=requests,
