@@ -76,6 +76,7 @@ REVIEWED_NOTES = {
     "engine.arguments": "knows no register_buffer",
     "engine.keys-may-clash": "is only a name",
     "engine.kv-port": "",
+    "engine.kv-split": "tensor-parallel-size is 1, but",  # a fragment has only the connector's option
     "engine.l2-unbounded": "",
     "engine.l3-at-run-time": "",
     "engine.layerwise-faults": "",
