@@ -326,7 +326,8 @@ def _next_step_lines(result: ImportResult, written: Sequence[str]) -> Iterator[s
         yield "  kvtierctl trial"
     yield "  systemctl enable --now kvtierd"
     for engine in result.engines:
-        option = "--yes" if is_pool_user(engine, result.plan) else "--answer-only"
+        loads_from_pool = is_pool_user(engine, result.plan) and engine.table.get("role") != "decode"
+        option = "--yes" if loads_from_pool else "--answer-only"
         yield f"  kvtierctl verify {engine.table['name']} {option} --wait"
 
 

@@ -328,7 +328,9 @@ class _Verification:
                 self._say(f"waiting {remembered_seconds:.0f} s for the engine to forget its first miss")
             await asyncio.sleep(max(2.0 * 2**attempt, remembered_seconds))
         sample = await self._scrape()
+        setup = self._subject.spec.setup
         stored = RestoreContext(
+            is_decode=setup is not None and setup.role == "decode",
             written_tokens=self._l3_tokens_written(sample),
             has_l3=None if sample is None else sample.l3_query_tokens is not None,
             l2_capacity_tokens=self._capacity_of_one_rank(sample.l2_capacity_tokens if sample else None),

@@ -43,6 +43,7 @@ class RestoreContext:
     after_restart: bool = False
     hash_seed: str | None = None  # PYTHONHASHSEED of the engine; None: it is not set, or not known
     pool_lost: bool = False
+    is_decode: bool = False
     support: PoolSupport = dataclasses.field(default_factory=PoolSupport)
 
 
@@ -244,6 +245,12 @@ def _diagnose_failed_restore(tokens: TierTokens, wanted: int, context: RestoreCo
             "pool-in-engine",
             f"{shortfall}: the pool's memory is in the engine's processes, and the blocks there were lost with the restart",
             'verify without --restart (vllm-ascend needs VLLM_SERVER_DEV_MODE = "1" under [engine.env] for that)',
+        )
+    if context.is_decode and not tokens.l3:
+        return VerifyFault(
+            "not-restored",
+            f"{shortfall}: a decode engine gets its KV from a prefill engine, and by default neither saves nor loads",
+            "verify a prefill engine, and this one with kvtierctl verify --handover on a gateway's node",
         )
     written = context.written_tokens
     if written is not None and written < MIN_RESTORED_SHARE * wanted:

@@ -1,5 +1,6 @@
 """What import tells the operator to do next."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -74,3 +75,13 @@ def test_an_engine_on_the_host_gets_no_advice_on_docker(
 ) -> None:
     notes, steps = import_file(tmp_path / "serve.sh", "vllm serve /m", capsys)
     assert "docker" not in notes.replace(str(tmp_path), "") + steps
+
+
+@pytest.mark.parametrize(("kv_role", "option"), [("kv_producer", "--yes"), ("kv_consumer", "--answer-only")])
+def test_a_decode_engine_only_has_to_answer(tmp_path, capsys, kv_role, option):
+    sizes = {side: {"dp_size": 1, "tp_size": 1} for side in ("prefill", "decode")}
+    transfer = {"kv_connector": "MooncakeConnectorV1", "kv_role": kv_role, "kv_connector_extra_config": sizes}
+    _, steps = import_file(
+        tmp_path / "serve.sh", f"vllm serve /m --kv-transfer-config '{json.dumps(transfer)}'", capsys
+    )
+    assert f"kvtierctl verify m {option} --wait" in steps

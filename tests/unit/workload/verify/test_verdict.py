@@ -115,3 +115,8 @@ def test_again():
 )
 def test_l3_shows_in_the_counter_or_else_in_the_answer(answered, counted, expected):
     assert shows_l3(step(l1=960, l3=answered), counted) is expected
+
+
+def test_a_decode_engine_is_not_told_to_wait_longer():
+    fault = judge_restored(WARM.tokens.l1, step(l3=0), RestoreContext(has_l3=True, is_decode=True))
+    assert (fault.code, "verify --handover" in fault.hint) == ("not-restored", True)
