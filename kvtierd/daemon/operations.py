@@ -102,13 +102,11 @@ class UnitOperations:
             # The other nodes would wait for ever for their parts to be emptied.
             why = "nothing shows that its parts on other hosts are empty"
             raise UnitError("it cannot be flushed", why=why, code="engine.not-flushed")
-        # Also by the plan, since an engine that a release before 0.6 has started does not show its ranks' servers.
-        if spec.talk.rank_urls or (planned and planned.talk and planned.talk.rank_urls):
-            why = "each of its data-parallel ranks has a server of its own"
-            raise UnitError("it cannot be flushed", why=why, code="engine.not-flushed")
+        # An engine that a release before 0.6 has started may have a server for each rank, which only the plan shows.
+        talk = planned.talk if planned and planned.talk and planned.talk.rank_urls else spec.talk
         async with self._node.supervisor.hold_probes(unit_id):
             await flush_caches(
-                spec.talk,
+                talk,
                 lambda call: call_engine(spec, call, timeout_seconds=FLUSH_SECONDS),
                 lambda: self._scraper.observe_now(unit_id),
             )

@@ -22,6 +22,8 @@ async def flush_caches(talk: EngineTalk, ask: Ask, observe: Observe) -> None:
     Raises:
         UnitError: the caches may not be empty.
     """
+    if talk.rank_urls:  # one flush would empty one rank
+        raise _not_flushed_error("each of its data-parallel ranks has a server of its own")
     calls = next((talk.flush[tiers] for tiers in UPPER_TIERS if tiers in talk.flush), ())
     if not calls:
         raise _not_flushed_error(talk.no_flush.get("L1", "it has no request for that"))

@@ -23,6 +23,7 @@ from tests.support.node_lab import change_plan, make_node, unit_spec
 
 ENGINE = "kvtier-engine-a"
 TALK = EngineTalk(flush={"L1": (HttpCall(path="/l1"),), "L1+L2": (HttpCall(path="/both"),)})
+TWO_SERVERS = TALK.model_copy(update={"rank_urls": {"0": "http://h:1", "1": "http://h:2"}})
 
 
 @pytest.fixture(autouse=True)
@@ -65,27 +66,26 @@ async def test_any_doubt_is_a_failure(doubt):
         await flush(**doubt)
 
 
-@pytest.mark.parametrize("known_to", ["the running engine", "only the plan", "nobody"])
+@pytest.mark.parametrize(
+    ("planned", "running", "why"),
+    [
+        (TWO_SERVERS, TALK, "server of its own"),
+        (TALK, TWO_SERVERS, "server of its own"),
+        (TALK, TALK, "idle"),
+    ],
+    ids=["started by 0.5", "started before a change", "one server"],
+)
 async def test_a_healing_does_not_flush_an_engine_with_a_server_for_each_rank(
-    tmp_path, monkeypatch, known_to
+    tmp_path, planned, running, why
 ):
-    """It then restarts the engine. Only the plan knows the servers of one that kvtierd 0.5 has started."""
-    one_server = unit_spec(ENGINE, talk=TALK)
-    two_servers = unit_spec(ENGINE, talk=TALK.model_copy(update={"rank_urls": {"0": "a", "1": "b"}}))
+    """It then restarts the engine. One with a single server gets as far as its metrics, of which there are none here."""
     node = make_node(tmp_path, ENGINE, plugins=mock_of(PluginSet, drivers={}))
-    change_plan(node, units=(two_servers if known_to == "only the plan" else one_server,))
-    node.supervisor.running_spec = lambda _: two_servers if known_to == "the running engine" else one_server
+    change_plan(node, units=(unit_spec(ENGINE, talk=planned),))
+    node.supervisor.running_spec = lambda _: unit_spec(ENGINE, talk=running)
     node.supervisor.hold_probes = contextlib.nullcontext
-    flushed = mock.AsyncMock()
-    monkeypatch.setattr("kvtierd.daemon.operations.flush_caches", flushed)
-    operations = UnitOperations(
-        node, *map(mock_of, (PoolLink, GatewayMembership, EngineScraper, MultiHostEngines))
-    )
+    pool, gateway, multi_host = map(mock_of, (PoolLink, GatewayMembership, MultiHostEngines))
+    operations = UnitOperations(node, pool, gateway, EngineScraper(mock.AsyncMock()), multi_host)
 
-    with (
-        contextlib.nullcontext()
-        if known_to == "nobody"
-        else pytest.raises(UnitError, match="cannot be flushed")
-    ):
+    with pytest.raises(UnitError, match="cannot be flushed") as raised:
         await operations.flush(ENGINE)
-    assert flushed.called == (known_to == "nobody")
+    assert why in raised.value.why
