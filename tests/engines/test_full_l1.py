@@ -1,10 +1,12 @@
 """Bursts of hits on a full L1: with the options that kvtierd adds, and beside that without them. tests/guide has 0.13."""
 
+import contextlib
 import dataclasses
 import uuid
 
 import pytest
 
+from kvtierd.workload.demo import free_ports
 from tests.engines.burst import L1_BLOCKS, assert_bursts_are_answered, send_burst, store_dialogues
 from tests.engines.connector_lab import BLOCK_TOKENS, ConnectorLab, EngineClient, RequestError, Wanted, prompt
 from tests.support.nodes import merge
@@ -31,13 +33,18 @@ def has_async_loads(engine):
     return '"load_async":true' in " ".join(engine.planned.argv)
 
 
+def with_free_kv_port(settings):
+    """The default port is among those that the labs of other tests claim."""
+    return merge(settings, {"args": {"kv-transfer": {"kv_port": free_ports(1)[0]}}})
+
+
 @pytest.fixture(scope="module")
 def lab():
     wanted = [
         Wanted("v023", "v023", settings=SMALL_L1),
         Wanted("v023-by-hand", "v023", settings=AS_BY_HAND),
-        Wanted("v023-prefill", "v023", settings=PREFILL),
-        Wanted("control", "v023", settings=AS_IN_0_5_0),
+        Wanted("v023-prefill", "v023", settings=with_free_kv_port(PREFILL)),
+        Wanted("control", "v023", settings=with_free_kv_port(AS_IN_0_5_0)),
         Wanted("v030", "async", settings=SMALL_L1),
         Wanted("v030-by-hand", "async", settings=AS_BY_HAND),
         Wanted("sglang", "sglang", settings=SMALL_SGLANG),
@@ -51,7 +58,9 @@ def test_every_request_gets_the_right_answer(lab, reference, name):
     engine = lab[name]
     assert has_async_loads(engine) == (name in {"v023", "v030"})
 
-    assert_bursts_are_answered(engine, reference, engine.hold_next_lookup)
+    # SGLang looks up beside its scheduler. A held lookup would not hold that, but only let its prefetches time out.
+    hold_engine = contextlib.nullcontext if engine.connector == "sglang" else engine.hold_next_lookup
+    assert_bursts_are_answered(engine, reference, hold_engine)
 
     assert engine.unit.restarts == 0
     if engine.connector != "sglang":

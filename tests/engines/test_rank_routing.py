@@ -115,7 +115,8 @@ def test_an_engine_counts_as_one_and_has_the_l1_of_all_its_ports(lab: RankLab) -
     status = lab.node.status()
     assert [worker.state for worker in status.gateway.workers] == ["in"] * 3
     assert f":{lab[VLLM].port}-{lab[VLLM].port + 1}" in kvtierctl(lab.node, "status", "--all")
-    assert lab[VLLM].wait_for_sample()["l1_capacity_tokens"] == 2 * RANK_TOKENS
+    (l1,) = (tier for tier in status.tiers if tier.name == "L1")
+    assert l1.capacity_tokens == len(lab.engines) * 2 * RANK_TOKENS
     exporter = lab.node.read_settings()["observe"]["exporter"]
 
     def count_healthy_workers() -> str:
@@ -149,16 +150,9 @@ def test_bench_loads_every_port(lab: RankLab, tmp_path: Path) -> None:
     lines = [json.dumps({"question": f"{number} " + "alpha beta " * 60}) + "\n" for number in range(4)]
     dataset = write_file(tmp_path / "qa.jsonl", "".join(lines))
     before = lab.observe(VLLM).rank_progress
-    options = (
-        "--dataset",
-        str(dataset),
-        "--output",
-        str(tmp_path / "run"),
-        "--max-tokens",
-        "4",
-        "--warm-up",
-        "0",
-    )
+    # With these, each answer of the random model has a printable token. bench counts one without as failed.
+    options = ("--max-tokens", "16", "--salt", "ranks")
+    options += ("--dataset", str(dataset), "--output", str(tmp_path / "run"), "--warm-up", "0")
     result = json.loads(kvtierctl(lab.node, "bench", "run", "--engine", VLLM, *options, "--json"))
     after = lab.observe(VLLM).rank_progress
     assert min(after[rank] - before[rank] for rank in "01") > 1000
