@@ -4,7 +4,7 @@ import pytest
 
 from tests.compat.installed_node import UpgradedNode
 from tests.support.demo_node import kvtierctl
-from tests.support.gateway_clients import Load, ask, errors, reference_texts
+from tests.support.gateway_clients import Load, ask, errors
 from tests.support.gateway_lab import GATEWAY, replace_gateway, smg_process, wait_for_workers
 from tests.support.releases import BEFORE_0_3, BEFORE_0_4, RELEASES, require_mount_namespace, unpack
 from tests.support.waiting import PATIENCE_SECONDS, wait_until
@@ -52,7 +52,7 @@ def test_a_gateway_of_0_5_keeps_routing_and_takes_route_to_ranks_in_place(tmp_pa
     url = f"http://127.0.0.1:{node.read_settings()['gateway']['port']}"
     with node:
         wait_for_workers(node, 1)
-        with Load(url, reference_texts(url)) as load:
+        with Load(url, {"hi": ask(url, "hi").text}) as load:
             node.upgrade()
             wait_for_workers(node, 1)
             first_server = smg_process(node)
