@@ -19,7 +19,7 @@ from bench.report import Row, report_and_exit
 from kvtierd.plan.samples import read_samples
 from tests.engines.rank_lab import MODEL_NAME, RankLab, want_engine
 from tests.support.demo_node import kvtierctl
-from tests.support.gateway_clients import Answer, Load, errors, reference_texts, session, stream
+from tests.support.gateway_clients import Answer, Load, errors, session, stream
 
 CONNECTORS = {"vllm": "async", "sglang": "sglang"}
 RANKS = 4
@@ -120,7 +120,10 @@ def measure_busiest_rank(lab: RankLab) -> float:
 
 def restart_under_load(lab: RankLab) -> list[Answer]:
     """Restarts one engine after the other, and returns the answers that clients got meanwhile."""
-    with Load(lab.url, reference_texts(lab.url, MODEL_NAME), model=MODEL_NAME, pause_seconds=0.5) as load:
+    rng = random.Random(3)
+    prompts = [random_text(rng, TURN_TOKENS) for _ in range(DIALOGUES)]
+    texts = [answer.text for answer in ask_all(lab, prompts, CLIENTS)]
+    with Load(lab.url, dict(zip(prompts, texts, strict=True)), model=MODEL_NAME, pause_seconds=0.5) as load:
         for name in lab.engines:
             kvtierctl(lab.node, "restart", name, "--wait", "900")
         lab.wait_ready()
