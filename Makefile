@@ -190,7 +190,7 @@ bench-engines: setup  ## vllm-ascend and SGLang under kvtierd beside the same st
 	@$(SET_UP_SGLANG)
 	$(BIN)/python -m bench.connectors $(BENCH_ARGS)
 
-bench-ranks: setup  ## what routing to data-parallel ranks gains on vllm-ascend and SGLang, on the CPU (a quarter of an hour)
+bench-ranks: setup  ## what routing to data-parallel ranks gains on vllm-ascend and SGLang, on the CPU (ten minutes)
 	@$(SET_UP_ASCEND)
 	@$(SET_UP_SGLANG)
 	$(BIN)/python -m bench.ranks $(BENCH_ARGS)
