@@ -49,6 +49,7 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             is_supervision=True,
             topic=Topic.UNITS,
             problems=lambda: status.supervision_problems(node, parts.attempts),
+            notes=lambda: status.stopped_engine_notes(node),
             close=node.supervisor.close,
             close_stage=CloseStage.SUPERVISOR,
         ),
@@ -209,6 +210,12 @@ def _components_without_steps(parts: Wiring) -> list[Component]:
     node = parts.node
     return [
         Component(name="fallback", topic=Topic.PLAN, problems=parts.settings_watch.problems),
+        Component(
+            name="edited-options",
+            topic=Topic.PLAN,
+            notes=parts.edited_options.notes,
+            cancel=parts.edited_options.job.cancel,
+        ),
         Component(name="cluster-entry", topic=Topic.PLAN, problems=parts.entry.problems),
         Component(
             name="plan",

@@ -8,7 +8,7 @@ from collections.abc import Callable, Container, Sequence
 from kvtierd.base.clock import unix_seconds
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.tasks import TaskFailure, repeated_failures
-from kvtierd.base.wording import join_names, pluralize
+from kvtierd.base.wording import join_names, pluralize, unit_name
 from kvtierd.daemon.component_table import ComponentTable
 from kvtierd.daemon.report import (
     NodeState,
@@ -31,9 +31,11 @@ from kvtierd.plan.pool.resize import pending_notes
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.ssd.report import ssd_problems
 from kvtierd.rollout.attempts import AttemptTracker
-from kvtierd.rollout.halts import HALT_ADVICE
+from kvtierd.rollout.edited_options import EditedOptions
+from kvtierd.rollout.halts import ROLLBACK_ADVICE
 from kvtierd.rollout.restart_record import RestartRecord
 from kvtierd.traffic.monitor import TrafficMonitor
+from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 MAX_FAILING_TASKS = 5
@@ -50,6 +52,7 @@ class StatusCollector:
     keys: IdentityController
     gateway: GatewayMembership
     observer: Observer
+    edited_options: EditedOptions
     restart_record: RestartRecord
     settings_watch: SettingsWatch
     multi_host: MultiHostEngines
@@ -133,21 +136,27 @@ def supervision_problems(node: Node, attempts: AttemptTracker) -> list[str]:
     """Describes the units that do not run as planned."""
     views = node.supervisor.views()
     unsuspended = [view for view in views if not node.supervisor.is_suspended(view.id)]
-    down_by_change = {view.id for view in views if view.pid is None and _has_new_settings(attempts, view.id)}
+    # Not for new weights or images: the advice is a rollback, which does not take them back.
+    down_by_change = {
+        view.id
+        for view in views
+        if view.pid is None
+        and not attempts.record.get_or_empty(view.id).runs_old
+        and attempts.has_new_settings(view.id)
+    }
     return [*unit_problems(views, down_by_change), *partial_stop_problems(unsuspended)]
 
 
-def _has_new_settings(attempts: AttemptTracker, unit: str) -> bool:
-    """Whether the unit is started with other settings than those with which it last served.
-
-    Weights and image do not count. False for a unit that has never served or runs its old revision.
-    """
-    record = attempts.record.get_or_empty(unit)
-    planned = attempts.planned_revision(unit)
-    if record.good is None or planned is None or record.runs_old:
-        return False
-    # Weights and image are left out: a rollback does not take them back.
-    return record.change_to(planned.model_copy(update={"contents": record.good.contents})) is not None
+def stopped_engine_notes(node: Node) -> list[str]:
+    """Returns a line with the command for the engines that an operator has stopped, since no apply starts them."""
+    views = node.supervisor.views()
+    stopped = [view for view in views if view.state is UnitState.STOPPED]
+    names = [unit_name(view.id) for view in stopped if view.kind == "engine"]
+    if not names or partial_stop_problems([v for v in views if not node.supervisor.is_suspended(v.id)]):
+        return []
+    if len(stopped) == len(views):
+        return ["all units are stopped; kvtierctl start --all"]
+    return [f"stopped by an operator: {join_names(names)}; kvtierctl start {' '.join(names)}"]
 
 
 def blocked_restart_problems(node: Node) -> list[str]:
@@ -155,10 +164,10 @@ def blocked_restart_problems(node: Node) -> list[str]:
     halted = node.restarts.halted_requests()
     problems = []
     for cause in dict.fromkeys(restart.detail for restart in halted):
-        units = list(dict.fromkeys(restart.unit for restart in halted if restart.detail == cause))
-        problems.append(
-            f"{cause}, so the change is halted for {join_names(units, len(units))}; {HALT_ADVICE}"
-        )
+        alike = [restart for restart in halted if restart.detail == cause]
+        units = list(dict.fromkeys(restart.unit for restart in alike))
+        problem = f"{cause}, so the change is halted for {join_names(units, len(units))}"
+        problems.append("; ".join(filter(None, (problem, alike[0].advice, ROLLBACK_ADVICE))))
     others = [restart for restart in node.restarts.blocked_requests() if restart not in halted]
     return problems + [f"the restart of {r.unit} waits: {r.detail}" for r in others]
 

@@ -79,6 +79,7 @@ from kvtierd.pool.ssd.monitor import SsdMonitor
 from kvtierd.rollout.attempts import AttemptTracker
 from kvtierd.rollout.client_verdicts import ClientVerdicts
 from kvtierd.rollout.compat import LegacyTurns
+from kvtierd.rollout.edited_options import EditedOptions
 from kvtierd.rollout.good_settings import SettingsHistory
 from kvtierd.rollout.pending_changes import PendingChanges
 from kvtierd.rollout.renames import EngineRenames
@@ -158,6 +159,7 @@ class Wiring:
         self.healer: Healer = Healer(
             node, pool, self.identity, engines.lines.failed_loads, replaced, self._why_healing_waits
         )
+        self.edited_options = EditedOptions(node, self.attempts)
         self.multi_host = MultiHostEngines(node)
         self.gateway = gateway = GatewayMembership(
             node, self._why_unfit, engines.hangs.suspicion, self.starts.old_worker
@@ -172,10 +174,11 @@ class Wiring:
             gateway.all_workers,
             gateway.refresh,
             self.changes.preview_halts,
-            self.changes.find_engines_with_edited_options,
+            self.edited_options.find_engines,
             traffic.names_lost,
             functools.partial(gateway_refusals, access.view) if access.checks_before_starts else None,
             self.entry,
+            units_to_retry=self.attempts.units_to_retry,
         )
         self.restart_record = RestartRecord(node, applier.queue_changed_restarts, self.edits.reverted_engines)
         self.storage = StorageWatch(node)
@@ -219,6 +222,7 @@ class Wiring:
             keys=self.identity,
             gateway=gateway,
             observer=observer,
+            edited_options=self.edited_options,
             restart_record=self.restart_record,
             settings_watch=self.settings_watch,
             multi_host=self.multi_host,

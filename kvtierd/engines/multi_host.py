@@ -211,7 +211,7 @@ class MultiHostEngines:
         """
         for restart in self._node.restarts.requests:
             # A request that has not been judged yet may be halted.
-            may_be_halted = restart.waits_for in {None, WaitReason.READING, WaitReason.HALT}
+            may_be_halted = restart.waits_for in {None, WaitReason.READING} or restart.is_held_by_failure
             is_passed_on = restart.state == "waiting" and not may_be_halted and not restart.successor
             if restart.unit == unit and is_passed_on:
                 return restart.requester

@@ -80,6 +80,7 @@ class _CandidatePlan:
     inventory: Inventory
     revision: SettingsSnapshot
     edited: Collection[str] = ()  # the engines to restart for their ``config`` files
+    retried: Collection[str] = ()  # the failed units to start again
 
     @property
     def inventory_gaps(self) -> int:
@@ -98,6 +99,7 @@ class SettingsApplier:
         with_edited_options: Returns the engines of a plan whose ``config`` file has changed since their start.
         names_lost: Returns the served names in use whose last engine a plan, given with its names by unit, takes away.
         change_refusals: Returns what doctor has against a plan that is to replace another.
+        units_to_retry: Returns the units that have failed with what they never served with.
         entry: Checks a change of ``[cluster]``, and keeps it out of the plan while the daemon has the old values.
 
     Attributes:
@@ -115,7 +117,9 @@ class SettingsApplier:
         names_lost: Callable[[NodePlan, Mapping[str, Collection[str]]], list[str]] = lambda *_: [],
         change_refusals: ChangeRefusals | None = None,
         entry: ClusterEntry | None = None,
+        units_to_retry: Callable[[], Collection[str]] = tuple,
     ) -> None:
+        self._units_to_retry = units_to_retry
         self._names_lost = names_lost
         self._change_refusals = change_refusals
         self._entry = entry or ClusterEntry(node)
@@ -215,7 +219,7 @@ class SettingsApplier:
                     self._requested_settings, node.plugins, None, restart_changed=restart_changed
                 )
                 if restart_changed:
-                    new = await self._with_edited_engines(new)
+                    new = await self._with_extra_restarts(new)
                 reply = await self._check_and_apply(new, restart_changed=restart_changed)
         if restart_changed:
             await self._add_halted_restarts(new, reply)
@@ -234,7 +238,7 @@ class SettingsApplier:
                 changed = diff_settings(self.node.settings, settings)
                 return pb.ReloadReply(changed_settings=setting_messages(changed), dry_run=True)
             new = await self._make_candidate(settings, plugins, None, restart_changed=True)
-            new = await self._with_edited_engines(new)
+            new = await self._with_extra_restarts(new)
             await self._check_candidate(new, restart_changed=True)
             files = await asyncio.to_thread(sync_files, new.plan.files, dry_run=True)
             reply = self._describe_change(new, files)
@@ -571,11 +575,13 @@ class SettingsApplier:
         plan = self._accept_earlier_forms(plan, same_settings=is_unchanged)
         return _CandidatePlan(settings, plan, adjusted, inventory, revision)
 
-    async def _with_edited_engines(self, new: _CandidatePlan) -> _CandidatePlan:
-        """Returns ``new`` with the engines whose ``config`` file has changed. Only an operator's apply restarts them."""
-        if self._with_edited_options is None:
-            return new
-        return dataclasses.replace(new, edited=await self._with_edited_options(new.plan))
+    async def _with_extra_restarts(self, new: _CandidatePlan) -> _CandidatePlan:
+        """Returns ``new`` with what only an operator's apply restarts, although the plan may be the same.
+
+        Those are the engines whose ``config`` file has changed, and the units that have failed with a change.
+        """
+        edited = await self._with_edited_options(new.plan) if self._with_edited_options else ()
+        return dataclasses.replace(new, edited=edited, retried=self._units_to_retry())
 
     def _is_plan_made_from(self, settings: Settings, snapshot: SettingsSnapshot) -> bool:
         """Returns whether the plan in force, which an earlier daemon may have stored, was made from these settings."""
@@ -655,6 +661,7 @@ class SettingsApplier:
             running=running | dict.fromkeys(edited, EDITED),
             files=changed_files,
             workers=self._workers(),
+            retried=new.retried,
         )
         reply.notes.extend(f"the config file of {unit} has been edited since its start" for unit in edited)
         reply.lost_names.extend(self._names_lost(new.plan, new.revision.served_names))
@@ -751,7 +758,8 @@ class SettingsApplier:
                 f" {pluralize(len(plan.units), 'unit')}, {changed} changed",
             )
         for view in map(node.view, reply.changed_down_units):
-            if view is not None and view.state is UnitState.BACKOFF:  # the delay was for the old settings
+            # The delay, or giving up, was for the old settings or for a cause that the operator has removed.
+            if view is not None and view.state in {UnitState.BACKOFF, UnitState.FAILED}:
                 node.supervisor.request_start(view.id)
         if restart_changed:
             self.queue_changed_restarts(plan, new.edited)

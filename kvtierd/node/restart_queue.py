@@ -19,6 +19,7 @@ AUTOMATIC = frozenset({"recovery", "policy", "watchdog"})
 
 RESTART_SECONDS = 1800.0  # until a restarted unit is starting; from then on, its ready_within decides
 DISCONNECTED = "engine-unregistered"  # the cause that client recovery and the rule of this name share
+LEFT_OUT_REASON = "it was started without its change"  # of a request that a start has queued
 
 
 class RestartTarget(enum.StrEnum):
@@ -36,6 +37,7 @@ class WaitReason(enum.Enum):
     EARLIER_RELEASE = enum.auto()  # it has the turn, and needs that of nodes before 0.5.0 too
     OBSTACLE = enum.auto()  # something that may need an operator
     HALT = enum.auto()  # its change has failed
+    RETRY = enum.auto()  # it is halted, but the unit that has failed tries again
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -51,6 +53,7 @@ class Restart:
         heals: The engine is only to lose its cached blocks, so a flush may replace the restart.
         successor: The unit that takes the place of a renamed engine.
         detail: Why it waits, or how it ended.
+        advice: The command that ends its halt.
         before: The unit when this was asked for.
         starting_seconds: When the unit was last seen starting.
         flushed: A flush has replaced the restart.
@@ -70,6 +73,7 @@ class Restart:
     state: Literal["waiting", "running", "done", "failed", "dropped"] = "waiting"
     waits_for: WaitReason | None = None
     detail: str = ""
+    advice: str = ""
     before: UnitView | None = None
     began_seconds: float = 0.0
     starting_seconds: float = 0.0
@@ -79,6 +83,17 @@ class Restart:
     def is_automatic(self) -> bool:
         """Whether recovery, the policy or the watchdog asked for the restart."""
         return self.requester in AUTOMATIC
+
+    @property
+    def applies_change(self) -> bool:
+        """Whether an operator has asked for the planned revision by this request."""
+        is_planned = self.target is RestartTarget.PLANNED
+        return is_planned and not self.is_automatic and self.reason != LEFT_OUT_REASON
+
+    @property
+    def is_held_by_failure(self) -> bool:
+        """Whether it waits behind a failed change, even one that is being tried again."""
+        return self.waits_for in {WaitReason.HALT, WaitReason.RETRY}
 
     @property
     def is_pending(self) -> bool:
@@ -94,10 +109,11 @@ class Restart:
         """Returns whether the unit runs as another instance than the one whose restart was requested."""
         return unit is not None and unit.pid is not None and not self.is_for(unit)
 
-    def mark_waiting(self, waits_for: WaitReason, why: str) -> None:
+    def mark_waiting(self, waits_for: WaitReason, why: str, advice: str = "") -> None:
         self.state = "waiting"
         self.waits_for = waits_for
         self.detail = why
+        self.advice = advice
 
     def mark_running(self, now_seconds: float) -> None:
         self.state = "running"
@@ -186,7 +202,8 @@ class RestartQueue:
 
     def is_awaiting_turn(self) -> bool:
         """Returns whether a request waits for another restart or start, on any node."""
-        return any(r.waits_for in {WaitReason.TURN, WaitReason.EARLIER_RELEASE} for r in self.requests)
+        reasons = {WaitReason.TURN, WaitReason.EARLIER_RELEASE, WaitReason.RETRY}
+        return any(r.waits_for in reasons for r in self.requests)
 
     def halted_requests(self) -> list[Restart]:
         """Returns the requests that wait because their change has failed."""

@@ -22,6 +22,7 @@ from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.rollout import halts
 from kvtierd.rollout.compat import add_option_file, lacks_option_file
 from kvtierd.rollout.decision import OtherParts, RolloutInputs
+from kvtierd.rollout.edits import settings_id
 from kvtierd.rollout.records import RolloutRecord, UnitRolloutRecord, attempt_with
 from kvtierd.rollout.revision import (
     KINDS_WITH_REVISIONS,
@@ -32,7 +33,7 @@ from kvtierd.rollout.revision import (
     planned_revision,
 )
 from kvtierd.rollout.revision_reader import with_contents
-from kvtierd.rollout.turn import FAILED_STAGES, TURN_STAGES, ReplicaCount, Stage, tries_only_upgrade
+from kvtierd.rollout.turn import FAILED_STAGES, TURN_STAGES, Absence, ReplicaCount, Stage, tries_only_upgrade
 from kvtierd.units.lifecycle import without_advice
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView, placeholder_spec
@@ -155,6 +156,28 @@ class AttemptTracker:
         failures = [failure for failure in self.open_failures() if failure.services != (POOL_SERVICE,)]
         return all((failure.node, failure.unit) == (self._node.name, unit) for failure in failures)
 
+    def has_new_settings(self, unit: str) -> bool:
+        """Returns whether the unit's planned settings differ from those with which it last served.
+
+        Weights and image do not count. False for a unit that has never served.
+        """
+        record = self.record.get_or_empty(unit)
+        planned = self.planned_revision(unit)
+        if record.good is None or planned is None:
+            return False
+        return record.change_to(planned.model_copy(update={"contents": record.good.contents})) is not None
+
+    def units_to_retry(self) -> set[str]:
+        """Returns the units that have failed with what they never served with. An ``apply`` starts them again."""
+        units = set()
+        for unit, record in self.record.engines.items():
+            view = self._node.view(unit)
+            if view is None or view.state not in DOWN_STATES:
+                continue
+            if record.good is None or record.tried_change is not None or self.has_new_settings(unit):
+                units.add(unit)
+        return units
+
     def is_follower(self, unit: str) -> bool:
         """Returns whether the unit is part of an engine whose head is on another node."""
         return self._node.name in self._nodes_of(unit)[1:]
@@ -204,12 +227,17 @@ class AttemptTracker:
         record = self.record.get_or_empty(unit)
         replica_attempts = []
         partner_attempts = []
+        own_failures = []
         for attempt in self._all_attempts(silent):
-            is_disproved = attempt.stage in FAILED_STAGES and attempt.id in self.record.disproved
-            if (attempt.node, attempt.unit) in parts:
+            is_failure = attempt.stage in FAILED_STAGES
+            is_disproved = is_failure and attempt.id in self.record.disproved
+            is_partner = (attempt.node, attempt.unit) in parts
+            if is_partner:
                 partner_attempts.append(attempt)
-            elif attempt is record.attempt or is_disproved:
+            if is_disproved:
                 continue
+            if is_partner or (attempt.node, attempt.unit) == (node.name, unit):
+                own_failures += [attempt] if is_failure else []
             elif not services.isdisjoint(attempt.services) or self._is_same_change_here(
                 attempt, unit, change
             ):
@@ -226,13 +254,35 @@ class AttemptTracker:
                 attempt.stage in {Stage.TRYING, Stage.FAILED} and not tries_only_upgrade(attempt)
                 for attempt in partner_attempts
             ),
-            partner_failures=[attempt for attempt in partner_attempts if attempt.stage in FAILED_STAGES],
+            own_failures=own_failures,
+            is_applied=bool(own_failures) and self._is_applied(unit),  # hashing is slow
             follower_halt=self._read_follower_halt(unit, successor) if brings_values else "",
+            head_node=self._nodes_of(successor or unit)[0] if self.is_follower(successor or unit) else "",
             old_head_node=self._node_with_old_head(unit, successor) if successor else "",
             replica_attempts=replica_attempts,
-            silent_nodes=silent,
+            trying_units=self._find_trying_units(unit, replica_attempts),
             replicas=self._count_replicas(unit, services, replica_attempts),
         )
+
+    def _is_applied(self, unit: str) -> bool:
+        """Returns whether an operator has asked for the unit's planned revision, and it has not served with it since."""
+        if any(restart.unit == unit and restart.applies_change for restart in self._node.restarts.pending()):
+            return True
+        record = self.record.get_or_empty(unit)
+        planned = self.planned_revision(unit)
+        # The request is gone after a reboot, and after a rename, which passes only the turn on.
+        has_turn = record.attempt is not None and record.attempt.stage == Stage.TRYING
+        return has_turn or (planned is not None and record.applied == settings_id(planned))
+
+    def _find_trying_units(self, unit: str, replica_attempts: list[Attempt]) -> frozenset[tuple[str, str]]:
+        """Returns the node and id of each other unit that tries a change, or that is next to do so on this node."""
+        node = self._node
+        trying = {(a.node, a.unit) for a in replica_attempts if a.stage in {Stage.ASKS, Stage.TRYING}}
+        for restart in node.restarts.pending():
+            is_next = restart.state == "waiting" and restart.applies_change and not restart.is_held_by_failure
+            if is_next and restart.unit != unit:
+                trying.add((node.name, restart.unit))
+        return frozenset(trying)
 
     def _read_other_parts(self, unit: str) -> OtherParts:
         """Returns what the peers' last reports of the engine's other parts mean for this part's revision."""
@@ -309,12 +359,14 @@ class AttemptTracker:
         yield from self.record.own_attempts
         for name, reported in self.record.peers.items():
             for attempt in reported:
-                if name not in silent or (attempt.change and attempt.stage in FAILED_STAGES):
+                if name not in silent:
                     yield attempt
+                elif attempt.change and attempt.stage in FAILED_STAGES:
+                    yield dataclasses.replace(attempt, absence=Absence.GONE)
                 elif attempt.change and attempt.stage == Stage.TRYING:
                     # The change may be what has taken the host down.
                     cause = f"kvtierd on {name} has stopped answering during the restart"
-                    yield dataclasses.replace(attempt, stage=Stage.FAILED, cause=cause)
+                    yield dataclasses.replace(attempt, stage=Stage.FAILED, cause=cause, absence=Absence.GONE)
 
     def _own_replicas(self) -> Iterator[Replica]:
         """Yields this node's engines that serve or load. Of a multi-host engine, only the head counts."""
@@ -423,6 +475,7 @@ class AttemptTracker:
         record = self.record.get_or_add(spec.id)
         if view.state is UnitState.STOPPED:
             self.stopped_units.add(spec.id)
+        record.record_absence(self._absence_of(view))
         if view.serving and view.instance not in {record.good_instance, record.last_instance}:
             self._record_serving(spec, view)
             return
@@ -441,6 +494,11 @@ class AttemptTracker:
             if attempt.stage == Stage.TRYING and attempt.revision:
                 text = "it has not come back from a change, which is halted for the other units"
                 self._node.events.add("warning", "engine.change-failed", text, unit=spec.id)
+
+    def _absence_of(self, view: UnitView) -> Absence:
+        if self._node.supervisor.is_suspended(view.id):
+            return Absence.GONE
+        return Absence.STOPPED if view.state is UnitState.STOPPED else Absence.NONE
 
     def _complete_old_record(self, unit: str, record: UnitRolloutRecord) -> None:
         """Adds the present ``config`` file to a good revision of 0.4.0, in the background.
@@ -479,7 +537,7 @@ class AttemptTracker:
             self._record_ready(revision.spec.id, revision, instance)
 
     def _record_ready(self, unit: str, revision: Revision, instance: str | None) -> None:
-        """Makes the revision the unit's good one, and marks the failures that it disproves or corrects."""
+        """Makes the revision the unit's good one, and marks the failures that it disproves."""
         record = self.record.get_or_add(unit)
         change = record.change_to(revision)
         for failure in self.open_failures() if change else ():
@@ -493,8 +551,6 @@ class AttemptTracker:
                 and halts.repeats_attempt(change, failure)
             ):
                 self.record.record_disproved(failure.id)
-        # Before ``record_ready`` replaces the good revision, which tells a correction from a mere restart.
-        self.record.record_corrections(unit, revision)
         record.record_ready(
             revision, instance, self.make_attempt(unit, Stage.TRYING, change) if change else None
         )

@@ -19,7 +19,7 @@ from kvtierd.node.restart_queue import DISCONNECTED, Restart, RestartTarget, Uni
 from kvtierd.rollout import halts, turn
 from kvtierd.rollout.records import UnitRolloutRecord
 from kvtierd.rollout.revision import Change
-from kvtierd.rollout.turn import ReplicaCount, Stage
+from kvtierd.rollout.turn import Absence, ReplicaCount, Stage
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -66,11 +66,13 @@ class RolloutInputs:
         change: From its last good revision to the planned one.
         can_keep_revision: All of that good revision is still there.
         partner_changes: Another part has the turn for a change, or has failed with one.
-        partner_failures: The failed attempts of the engine's other parts.
+        own_failures: The failures of the unit and of the engine's other parts, without the disproved ones.
+        is_applied: An operator has asked for the planned revision, and the unit has not served with it since.
         follower_halt: For a head with new values, why the change of one of its followers is halted.
+        head_node: For a follower, the node of its head.
         old_head_node: For a renamed follower, the node on which its head still needs it.
-        replica_attempts: The attempts that concern the unit, without its own open one and disproved failures.
-        silent_nodes: The nodes with attempts that cannot be reached.
+        replica_attempts: The attempts of other units that concern this one, without disproved failures.
+        trying_units: By node and id, the units that try a change or are about to.
     """
 
     node: str
@@ -80,11 +82,13 @@ class RolloutInputs:
     can_keep_revision: bool = False
     other_parts: OtherParts = OtherParts.FOLLOW
     partner_changes: bool = False
-    partner_failures: Sequence[Attempt] = ()
+    own_failures: Sequence[Attempt] = ()
+    is_applied: bool = False
     follower_halt: str = ""
+    head_node: str = ""
     old_head_node: str = ""
     replica_attempts: Sequence[Attempt] = ()
-    silent_nodes: frozenset[str] = frozenset()
+    trying_units: frozenset[tuple[str, str]] = frozenset()
     replicas: ReplicaCount = dataclasses.field(default_factory=ReplicaCount)
 
     @property
@@ -128,10 +132,11 @@ class AskForTurn(NamedTuple):
 
 
 class KeepWaiting(NamedTuple):
-    """The restart cannot begin yet. ``why`` is shown to the operator."""
+    """The restart cannot begin yet. ``why`` is shown to the operator, as is a halt's ``advice``."""
 
     waits_for: WaitReason
     why: str
+    advice: str = ""
 
 
 Step = BeginRestart | AskForTurn | KeepWaiting
@@ -158,8 +163,8 @@ def next_step(restart: Restart, rollout: RolloutInputs | None, node: NodeConditi
         return KeepWaiting(WaitReason.TURN, f"its head on {rollout.old_head_node} must be renamed first")
     else:
         stage = _stage_for(restart, unit, rollout)
-        if stage is Stage.TRYING and not restart.ignores_halt and (why := why_halted(rollout)):
-            return KeepWaiting(WaitReason.HALT, why)
+        if stage is Stage.TRYING and not restart.ignores_halt and why_halted(rollout):
+            return _wait_step_for_halt(rollout)
     if restart.urgent:
         return BeginRestart(stage)
 
@@ -263,14 +268,54 @@ def _find_attempt_with_change(rollout: RolloutInputs) -> Attempt | None:
 # -- failed changes
 
 
+def halting_failures(rollout: RolloutInputs) -> list[Attempt]:
+    """Returns the failed attempts that halt the unit's change, the one to deal with first at the front."""
+    change = rollout.change
+    # It cannot fall back as a unit that is down can, and the others wait until it serves its clients.
+    must_go_first = rollout.is_applied and rollout.record.turns_clients_away
+    if change is None or must_go_first:
+        return []
+    has_failed = any(own.stage == Stage.FAILED for own in rollout.own_failures)
+    halting = [
+        failure
+        for failure in rollout.failures
+        if halts.repeats_attempt(change, failure) or (not has_failed and halts.blocks_keys(failure, change))
+    ]
+    repeated = [own for own in rollout.own_failures if halts.repeats_attempt(change, own)]
+    if not rollout.is_applied:
+        halting += repeated  # nothing automatic tries it again
+    elif repeated:
+        # Two units that have both failed and serve again must not wait for each other. One that is down goes first.
+        halting = [failure for failure in halting if halts.is_unit_down(failure)]
+    halting = [failure for failure in halting if not rollout.record.is_down_by(failure)]
+    return sorted(halting, key=lambda each: (not halts.is_unit_down(each), each.absence == Absence.GONE))
+
+
 def why_halted(rollout: RolloutInputs) -> str:
     """Names the failure that halts the unit's change; "" if there is none."""
     halting = halting_failures(rollout)
     if not halting:
         return _why_follower_halts(rollout)
-    failure = halting[-1]
+    failure = halting[0]
     taken_back = ", which was taken back there" if failure.stage == Stage.TAKEN_BACK else ""
     return f"{_format_unit_and_node(failure)} did not come back from a change{taken_back} ({failure.cause})"
+
+
+def _wait_step_for_halt(rollout: RolloutInputs) -> KeepWaiting:
+    """Returns the step of a halted restart, which needs no operator while a unit that has failed tries again."""
+    halting = halting_failures(rollout)
+    if failure := find_retried_failure(rollout):
+        return KeepWaiting(
+            WaitReason.RETRY, f"{_format_unit_and_node(failure)} tries again, and must serve first"
+        )
+    advice = halts.advise_on_halt(halting[0], rollout.unit, rollout.head_node) if halting else ""
+    return KeepWaiting(WaitReason.HALT, why_halted(rollout), advice)
+
+
+def find_retried_failure(rollout: RolloutInputs) -> Attempt | None:
+    """Returns a halting failure whose unit tries a change now, which may end the halt; else ``None``."""
+    halting = halting_failures(rollout)
+    return next((each for each in halting if (each.node, each.unit) in rollout.trying_units), None)
 
 
 def _why_follower_halts(rollout: RolloutInputs) -> str:
@@ -281,33 +326,6 @@ def _why_follower_halts(rollout: RolloutInputs) -> str:
     tried = rollout.record.tried_change
     is_down_by_change = tried is not None and bool(tried.values)
     return "" if is_down_by_change else rollout.follower_halt
-
-
-def halting_failures(rollout: RolloutInputs) -> list[Attempt]:
-    """Returns the failed attempts that halt the unit's change."""
-    return [failure for failure in rollout.failures if _is_halted_by(failure, rollout)]
-
-
-def _is_halted_by(failure: Attempt, rollout: RolloutInputs) -> bool:
-    """Returns whether the failure halts the unit's change, which repeats or resembles the failed change.
-
-    A unit that is down by the failed values may repeat them. Mere resemblance does not halt a correction, a revision
-    that has served before or a unit that is down by a change, and does not count if the failed node is silent.
-    """
-    change = rollout.change
-    if change is None:
-        return False
-    if halts.repeats_attempt(change, failure):
-        # A unit that is down by these values has nothing left to lose, and may try them again.
-        return not rollout.record.is_down_by(failure)
-    is_own = (failure.node, failure.unit) == (rollout.node, rollout.unit)
-    has_served_before = change.revision in rollout.record.served
-    is_down = rollout.record.tried_change is not None
-    engine_failures = [*rollout.record.failed, *rollout.partner_failures]
-    is_correction = is_own or halts.has_failed_alike(engine_failures, failure)
-    if is_correction or has_served_before or is_down or failure.node in rollout.silent_nodes:
-        return False
-    return halts.resembles_failure(change, failure, rollout.record.first_values_for(change, failure))
 
 
 # -- this node

@@ -62,7 +62,9 @@ class FollowerHalts:
             contents = self._contents.get(unit, record.good.contents)
             change = record.change_to(planned.model_copy(update={"contents": contents}))
             successor = self._node.successors.get(unit, "")
-            if why := why_halted(self._attempts.collect_inputs(unit, change, successor=successor)):
+            rollout = self._attempts.collect_inputs(unit, change, successor=successor)
+            # Whether the engine may try again what it has failed with is for its head to judge.
+            if why := why_halted(dataclasses.replace(rollout, is_applied=True)):
                 halts[unit] = why
         return dataclasses.replace(facts, follower_halts=halts)
 

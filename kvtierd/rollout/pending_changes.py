@@ -7,16 +7,18 @@ import dataclasses
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
 from kvtierd.base.wording import unit_name
-from kvtierd.node.restart_queue import Restart, RestartTarget, WaitReason
+from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.node.stores.identities import IdentityStore
 from kvtierd.plan.model import NodePlan
 from kvtierd.rollout.attempts import AttemptTracker
-from kvtierd.rollout.decision import RolloutInputs, why_halted
+from kvtierd.rollout.decision import RolloutInputs, find_retried_failure, why_halted
 from kvtierd.rollout.follower_halts import FollowerHalts
+from kvtierd.rollout.halts import has_values
 from kvtierd.rollout.revision import POOL_KINDS, Change, Revision, planned_revision
-from kvtierd.rollout.revision_reader import READ_AGAIN_SECONDS, can_start_again, read_options, with_contents
+from kvtierd.rollout.revision_reader import READ_AGAIN_SECONDS, can_start_again, with_contents
 from kvtierd.settings import Settings
+from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 
@@ -79,7 +81,10 @@ class PendingChanges:
         )
 
     async def preview_halts(self, settings: Settings, plan: NodePlan, units: list[str]) -> dict[str, str]:
-        """Asks the peers, and returns by unit why a restart into this plan would be halted."""
+        """Asks the peers, and returns by unit why an operator's restart into this plan would be halted.
+
+        A halt is left out if the unit that has failed is on this node, and tries again first.
+        """
         record = self._attempts.record
         specs = [spec for spec in plan.units if spec.id in units and record.get_or_empty(spec.id).good]
         if not specs:
@@ -87,26 +92,18 @@ class PendingChanges:
         await self._attempts.exchange_with_peers()
         if not record.own_attempts and not record.peers:
             return {}
+        tried_units = {*units, *self._attempts.units_to_retry()}
+        tried_units |= {view.id for view in self._node.supervisor.views() if view.state is UnitState.STARTING}
         reasons = {}
         for spec in specs:
             revision = await with_contents(planned_revision(spec, plan, settings), self._identities)
             change = record.get_or_empty(spec.id).change_to(revision)
-            if why := why_halted(self._attempts.collect_inputs(spec.id, change)):
+            rollout = self._attempts.collect_inputs(spec.id, change)
+            trying_units = rollout.trying_units | {(self._node.name, unit) for unit in tried_units}
+            rollout = dataclasses.replace(rollout, is_applied=True, trying_units=trying_units)
+            if (why := why_halted(rollout)) and find_retried_failure(rollout) is None:
                 reasons[spec.id] = why
         return reasons
-
-    async def find_engines_with_edited_options(self, plan: NodePlan) -> set[str]:
-        """Returns the engines whose ``config`` file has been edited since their last start."""
-        edited = set()
-        for spec in plan.units:
-            record = self._attempts.record.get_or_empty(spec.id)
-            started = record.starting or record.good
-            if started is None or started.contents.options is None:
-                continue
-            options = await read_options(started)
-            if options is not None and options != started.contents.options:
-                edited.add(spec.id)
-        return edited
 
     def _revision_to_read(self, restart: Restart) -> Revision | None:
         """Returns the planned revision, if the restart may bring a change that other units must be spared.
@@ -135,7 +132,7 @@ class PendingChanges:
     ) -> None:
         """Reads what the restart would change into ``reading``, and wakes the supervisor.
 
-        If the change is new, also asks the peers, and drops a halted request that is halted no more.
+        If the change is new, also asks the peers, and drops a halted request whose values were replaced.
         """
         run = restart.before
         revision = await with_contents(planned, self._identities)
@@ -149,8 +146,8 @@ class PendingChanges:
             can_keep_revision = await can_start_again(fallback, plan, self._identities)
         if change is not None and change != reading.change:
             await self._attempts.exchange_with_peers()
-        if restart.waits_for is WaitReason.HALT and change != reading.change:
-            self._drop_if_released(restart, change)
+        if restart.is_held_by_failure and reading.change is not None:
+            self._drop_if_replaced(restart, reading.change, change)
         reading.planned = planned
         reading.run = run
         reading.good = good
@@ -159,12 +156,14 @@ class PendingChanges:
         reading.due_seconds = monotonic_seconds() + READ_AGAIN_SECONDS
         self._node.supervisor.wake()
 
-    def _drop_if_released(self, restart: Restart, change: Change | None) -> None:
-        """Drops a halted request, with an event, if its change was taken back or replaced by an unhalted one.
+    def _drop_if_replaced(self, restart: Restart, halted: Change, change: Change | None) -> None:
+        """Drops a halted request, with an event, if the values that it was to bring were taken back or replaced.
 
         The request must not go ahead, since a copy may be half done. Automatic requests stay.
         """
-        if restart.is_automatic or why_halted(self._attempts.collect_inputs(restart.unit, change)):
+        has_same_values = change is not None and has_values(change.target, halted.values)
+        # Weights that can be read again after a lost mount have not been replaced.
+        if restart.is_automatic or has_same_values or not halted.readable:
             return
         why = "its change was taken back"
         if change is not None:

@@ -9,10 +9,9 @@ from pydantic import BaseModel, Field
 from kvtierd.cluster.peers.facts import MAX_DISPROVED, MAX_FAILED_VALUES, Attempt
 from kvtierd.rollout import halts
 from kvtierd.rollout.edits import UnappliedEdit
-from kvtierd.rollout.revision import Change, Revision, Values, change_between, is_mere_rename
-from kvtierd.rollout.turn import SAME_REVISION_STAGES, Stage, tries_only_upgrade
+from kvtierd.rollout.revision import Change, Revision, change_between, is_mere_rename
+from kvtierd.rollout.turn import SAME_REVISION_STAGES, Absence, Stage, tries_only_upgrade
 
-MAX_SERVED = 8  # revisions of a unit
 MAX_FAILED = 4  # attempts of a unit
 MAX_REMOVED = 8  # units
 MAX_CAUSE_CHARS = 300
@@ -23,22 +22,19 @@ class UnitRolloutRecord(BaseModel):
 
     Attributes:
         good, good_instance: The revision and the run that have last served.
-        served: The ids of its last good revisions.
         starting, last_instance: The revision of a start that has not served yet, and the run before that start.
         runs_old: Its last start had ``fallback_for`` in place of a change.
         attempt: The attempt that asks for the turn or has it. ``begun``: the unit has been started for it.
         failed: The attempts that have failed.
         last_change: The change that has led to ``good``, until clients have been served with it or turned away.
         clients_instance: The last run that was seen to serve clients.
-        first_values: By the id of another unit's failure; see ``halts.resembles_failure``.
-        held: By the id of such a failure, the revision that it has last halted. This is how 0.4.0 keeps a halt.
+        held: By the id of another unit's failure, the revision that it has last halted. This is how 0.4.0 keeps a halt.
         applied: The ``edits.settings_id`` that an operator has asked for, until the unit serves with the planned revision.
         edit: What its last start has brought or left out without being asked for.
     """
 
     good: Revision | None = None
     good_instance: str | None = None
-    served: list[str] = Field(default_factory=list)
     starting: Revision | None = None
     last_instance: str | None = None
     runs_old: bool = False
@@ -47,7 +43,6 @@ class UnitRolloutRecord(BaseModel):
     failed: list[Attempt] = Field(default_factory=list)
     last_change: Attempt | None = None
     clients_instance: str | None = None
-    first_values: dict[str, dict[str, str]] = Field(default_factory=dict)
     held: dict[str, str] = Field(default_factory=dict)
     applied: str = ""
     edit: UnappliedEdit | None = None
@@ -108,25 +103,8 @@ class UnitRolloutRecord(BaseModel):
         """Returns the change from the last good revision; ``None`` if nothing differs or the unit never served."""
         return change_between(self.good, revision) if self.good else None
 
-    def first_values_for(self, change: Change, failure: Attempt) -> Values | None:
-        """Returns the values with which a change of this unit has first met the failure."""
-        if failure.id not in self.first_values and self.held.get(failure.id) == change.revision:
-            return halts.suspect_values(change, failure) or None  # it was halted before the upgrade
-        return self.first_values.get(failure.id)
-
-    def record_halt(self, change: Change, failures: list[Attempt], halting: list[Attempt]) -> None:
-        """Stores the values with which a change first met each failure while the failed unit was down.
-
-        Forgets the values for all but these ``failures``.
-
-        Also sets ``held`` from ``halting``, for 0.4.0.
-        """
-        first_values = {}
-        for failure in failures:
-            met_now = halts.suspect_values(change, failure) if failure.stage == Stage.FAILED else {}
-            if values := self.first_values_for(change, failure) or met_now:
-                first_values[failure.id] = dict(values)
-        self.first_values = first_values
+    def record_halt(self, change: Change, halting: list[Attempt]) -> None:
+        """Stores ``held``, so that the halt outlasts a downgrade to 0.4.0."""
         # While the failed unit is down, 0.4.0 halts every change that has no entry here. An entry would end the halt after
         # a downgrade: that release may plan another revision from the same settings, and would take it for a correction.
         self.held = {failure.id: change.revision for failure in halting if failure.stage != Stage.FAILED}
@@ -247,8 +225,6 @@ class UnitRolloutRecord(BaseModel):
         self.begun = False
         self.good = revision
         self.good_instance = instance
-        earlier = [served for served in self.served if served != revision.id]
-        self.served = [*earlier, revision.id][-MAX_SERVED:]
         if not self.runs_old:
             self.applied = ""
             self.edit = None
@@ -267,16 +243,13 @@ class UnitRolloutRecord(BaseModel):
         if self.begun:
             self.record_failure("it was not ready when it was removed")
         self._mark_failures_taken_back("")
+        self.record_absence(Absence.GONE)
         return UnitRolloutRecord(failed=self.failed)
 
-    def record_replacement(self, revision: Revision, change: Change | None) -> None:
-        """Marks the failures of this removed unit that another unit has corrected by serving with the revision."""
-        self.failed = [
-            dataclasses.replace(failure, serves_with=revision.id)
-            if not failure.serves_with and halts.is_corrected_by(failure, revision, change)
-            else failure
-            for failure in self.failed
-        ]
+    def record_absence(self, absence: Absence) -> None:
+        """Notes in each failure whether the unit is there to try again."""
+        if any(failure.absence != absence for failure in self.failed):
+            self.failed = [dataclasses.replace(failure, absence=absence) for failure in self.failed]
 
     def _mark_failures_taken_back(self, serves_with: str) -> None:
         """Moves all failed attempts to ``TAKEN_BACK``, and sets their ``serves_with`` unless it is ""."""
@@ -294,7 +267,7 @@ def attempt_with(attempt: Attempt, stage: Stage, change: Change | None) -> Attem
     Only ``MAX_FAILED_VALUES`` of the change's values are kept.
     """
     if change is None:
-        return dataclasses.replace(attempt, stage=stage, revision="", change="", values={}, earlier_values={})
+        return dataclasses.replace(attempt, stage=stage, revision="", change="", values={})
     return dataclasses.replace(
         attempt,
         stage=stage,
@@ -303,7 +276,6 @@ def attempt_with(attempt: Attempt, stage: Stage, change: Change | None) -> Attem
         change=change.fingerprint,
         # With only some of them, a failure halts more changes, never fewer.
         values=dict(sorted(change.values.items())[:MAX_FAILED_VALUES]),
-        earlier_values=dict(sorted(change.earlier.items())[:MAX_FAILED_VALUES]),
     )
 
 
@@ -350,27 +322,14 @@ class RolloutRecord(BaseModel):
         if failure_id not in self.disproved:
             self.disproved = (*self.disproved, failure_id)[-MAX_DISPROVED:]
 
-    def record_corrections(self, unit: str, revision: Revision) -> None:
-        """Lets a unit's new revision correct the failures of removed units, which will never serve again themselves."""
-        record = self.get_or_empty(unit)
-        change = record.change_to(revision)
-        is_mere_restart = record.good is not None and change is None
-        if is_mere_restart:
-            return
-        for other in self.engines.values():
-            # Only a unit that has served can fail with a change, and only its removal erases what it served with.
-            was_removed = bool(other.failed) and other.good is None
-            if was_removed:
-                other.record_replacement(revision, change)
-
     def record_rename(self, unit: str, successor: str) -> None:
-        """Passes an engine's good revision and its turn on to the engine that takes its place."""
+        """Passes an engine's good revision, its turn and its failures on to the engine that takes its place."""
         old = self.get_or_add(unit)
         attempt = old.attempt and dataclasses.replace(old.attempt, unit=successor)
-        self.engines[successor] = UnitRolloutRecord(
-            good=old.good, attempt=attempt, failed=self.get_or_empty(successor).failed
-        )
-        self.engines[unit] = UnitRolloutRecord(failed=old.failed)
+        failed = [dataclasses.replace(failure, unit=successor) for failure in old.failed]
+        failed = [*self.get_or_empty(successor).failed, *failed][-MAX_FAILED:]
+        self.engines[successor] = UnitRolloutRecord(good=old.good, attempt=attempt, failed=failed)
+        self.engines[unit] = UnitRolloutRecord()
 
     def keep_only(self, units: set[str]) -> None:
         """Forgets other units, except for the failed attempts of the last few.

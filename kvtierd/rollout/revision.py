@@ -25,6 +25,9 @@ OPTION_COPY_STEM: Final = "old-config"
 OPTION_FILE_KEY: Final = ".engine.args.config"
 _OPTIONS_PREFIX: Final = ".config"
 _HASH_CHARS: Final = 10
+CONTENT_KEYS: Final = frozenset(
+    short_hash(key)[:_HASH_CHARS] for key in ("weights", "image")
+)  # in ``Values``
 
 Values = Mapping[str, str]
 """A hash of each value by a hash of its setting's name, as peers get them. A setting without a value has ""."""
@@ -124,7 +127,6 @@ class Change:
         services: Those of both revisions.
         values: The changed ones; none if no setting explains the change, as after an upgrade.
         target: All values of the new revision.
-        earlier: The values that the changed settings had before.
         readable: Whether the new weights and image could be read.
     """
 
@@ -134,7 +136,6 @@ class Change:
     values: Values
     target: Values
     readable: bool = True
-    earlier: Values = dataclasses.field(default_factory=dict)
 
 
 def change_between(old: Revision, new: Revision) -> Change | None:
@@ -151,7 +152,6 @@ def change_between(old: Revision, new: Revision) -> Change | None:
     if new.spec.kind in POOL_KINDS and not differing:
         return None
     shared = {key: value for key, value in differing.items() if key not in _PER_ENGINE_SETTINGS}
-    before = _named_values(old)
     return Change(
         revision=new.id,
         fingerprint=short_hash(differing) if differing else "",
@@ -159,7 +159,6 @@ def change_between(old: Revision, new: Revision) -> Change | None:
         values=_to_peer_values(shared or differing),
         target=new.all_values,
         readable=new.contents.readable,
-        earlier=_to_peer_values({key: before.get(key) for key in shared or differing}),
     )
 
 
@@ -212,8 +211,7 @@ def may_be_in_contents(values: Values, revision: Revision) -> bool:
     # A key's hash does not show whether the key is an option of the ``config`` file.
     if not values or revision.option_file:
         return True
-    content_keys = _to_peer_values({"weights": None, "image": None}).keys()
-    return not content_keys.isdisjoint(values)
+    return not CONTENT_KEYS.isdisjoint(values)
 
 
 def hashed_options(options: dict[str, object]) -> dict[str, str]:

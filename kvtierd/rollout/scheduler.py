@@ -185,14 +185,14 @@ class RestartScheduler:
         self, restart: Restart, step: KeepWaiting, rollout: RolloutInputs | None = None
     ) -> None:
         """Makes the request wait for the step's reason. A halt is recorded, and a new halt adds an event."""
-        if step.waits_for is WaitReason.READING and restart.waits_for is WaitReason.HALT:
+        if step.waits_for is WaitReason.READING and restart.is_held_by_failure:
             return  # it stays halted until the new plan has been read
         if step.waits_for is WaitReason.HALT and restart.waits_for is not WaitReason.HALT:
             text = f"its restart waits: {step.why}"
             self._node.events.add("warning", "engine.change-halted", text, unit=restart.unit)
         if rollout is not None and rollout.change is not None and step.waits_for is WaitReason.HALT:
-            rollout.record.record_halt(rollout.change, rollout.failures, halting_failures(rollout))
-        restart.mark_waiting(step.waits_for, step.why)
+            rollout.record.record_halt(rollout.change, halting_failures(rollout))
+        restart.mark_waiting(step.waits_for, step.why, step.advice)
 
     def _begin(self, restart: Restart, stage: Stage | None, rollout: RolloutInputs | None) -> bool:
         """Records the turn and marks the request as running; returns whether there is a restart to carry out.
@@ -296,7 +296,7 @@ class RestartScheduler:
     def _poll_peers(self) -> None:
         """Starts an exchange with the peers every ``POLL_SECONDS`` while a restart awaits the turn or is halted."""
         waits_for_peers = any(
-            r.waits_for in {WaitReason.TURN, WaitReason.HALT} for r in self._node.restarts.requests
+            r.waits_for is WaitReason.TURN or r.is_held_by_failure for r in self._node.restarts.requests
         )
         if (
             waits_for_peers

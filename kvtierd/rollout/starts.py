@@ -7,7 +7,7 @@ import asyncio
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.wording import unit_name
 from kvtierd.errors import KvtierError
-from kvtierd.node.restart_queue import Restart, RestartTarget
+from kvtierd.node.restart_queue import LEFT_OUT_REASON, Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.node.stores.identities import IdentityStore, format_identity_paths
 from kvtierd.plan.engines.pool_wait import without_pool
@@ -25,7 +25,7 @@ from kvtierd.rollout.old_start import OldStart, redirect_key_plan
 from kvtierd.rollout.revision import Change, Revision
 from kvtierd.rollout.revision_reader import prepare_old_start, with_contents
 from kvtierd.rollout.turn import Stage
-from kvtierd.rollout.unapplied_edits import LEFT_OUT_REASON, UnappliedEdits
+from kvtierd.rollout.unapplied_edits import UnappliedEdits
 
 HEAD_WAIT_SECONDS = 120.0  # then a follower takes its change, and its head follows that
 HEAD_POLL_SECONDS = 0.5
@@ -91,6 +91,8 @@ class RevisionSelector:
             self._attempts.record_start(spec.id)
             return spec
 
+        if spec.kind == "engine":
+            self._edits.update_applied(planned)  # an operator's start may try again what has failed
         revision = await self._read_contents(planned)
         change = record.change_to(revision)
         shared_change = None if is_only_engine else change  # the turn and the halts are for this
@@ -190,7 +192,7 @@ class RevisionSelector:
         rollout = attempts.collect_inputs(spec.id, change)
         why = self._why_keep_revision(rollout)
         if why:
-            record.record_halt(change, rollout.failures, halting_failures(rollout))
+            record.record_halt(change, halting_failures(rollout))
         return why
 
     async def _wait_for_head(self, unit: str, change: Change) -> None:

@@ -25,6 +25,14 @@ class Stage(enum.StrEnum):
     TAKEN_BACK = "taken-back"  # it failed, and the unit serves with something else or is gone
 
 
+class Absence(enum.StrEnum):
+    """Why the unit of a failure will not try again at an ``apply``. The values are stored and sent to peers."""
+
+    NONE = ""
+    STOPPED = "stopped"  # by an operator
+    GONE = "gone"  # it is removed, its node is silent, or it is the MetaService of a former master
+
+
 SAME_REVISION_STAGES = frozenset({Stage.RESTARTING, Stage.HEALING})
 TURN_STAGES = SAME_REVISION_STAGES | {Stage.TRYING}
 FAILED_STAGES = frozenset({Stage.FAILED, Stage.TAKEN_BACK})

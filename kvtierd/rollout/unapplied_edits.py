@@ -11,7 +11,6 @@ from pathlib import Path
 
 from kvtierd.base.wording import join_names, unit_name
 from kvtierd.cluster.peers.facts import Attempt
-from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.rollout import halts
 from kvtierd.rollout.attempts import DOWN_STATES, AttemptTracker
@@ -23,10 +22,6 @@ from kvtierd.rollout.turn import Stage
 from kvtierd.units.lifecycle import without_advice
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
-
-LEFT_OUT_REASON = (
-    "it was started without its change"  # the reason of a request that a start has queued, not an operator
-)
 
 
 class UnappliedEdits:
@@ -125,7 +120,7 @@ class UnappliedEdits:
         """Marks the planned settings as applied if an operator's restart of the unit is still unfulfilled."""
         view = self._node.view(unit)
         requests = [restart for restart in self._node.restarts.pending() if restart.unit == unit]
-        if any(_is_operator_request(restart) and not restart.is_fulfilled_by(view) for restart in requests):
+        if any(restart.applies_change and not restart.is_fulfilled_by(view) for restart in requests):
             record.record_applied(settings_id(planned))
 
     def _record_failure(self, view: UnitView, record: UnitRolloutRecord) -> None:
@@ -179,12 +174,3 @@ class UnappliedEdits:
             f"{unit_name(unit)} has failed on an edit that nobody applied{outcome}: {' and '.join(places)}"
             f" ({edit.failure}); {ways_out}"
         )
-
-
-def _is_operator_request(restart: Restart) -> bool:
-    """Whether an operator has asked for the planned revision by this request."""
-    return (
-        not restart.is_automatic
-        and restart.target is RestartTarget.PLANNED
-        and restart.reason != LEFT_OUT_REASON
-    )

@@ -8,7 +8,7 @@ from tests.rollouts.world.driver import PLUGIN
 
 OPTION_FILE = "/etc/engine.yaml"
 FIRST_PORT = 8100
-FEATURES = frozenset({"group", "pool", "gateway", "config", "flush", "retries", "clients"})
+FEATURES = frozenset({"group", "pool", "gateway", "config", "flush", "retries", "clients", "long-loads"})
 
 
 @dataclasses.dataclass(frozen=True)
@@ -124,6 +124,7 @@ class HostSettings:
         lines += [f'group = "{engine[0]}"'] if "group" in features else []
         lines += [f'args.config = "{OPTION_FILE}"'] if "config" in features else []
         lines += [f'args.served-name = "{self.served_name}"'] if self.served_name else []
+        lines += ['ready_within = "30m"'] if "long-loads" in features else []
         lines += ["args.flush = true"] if "flush" in features else []
         return lines
 

@@ -17,7 +17,7 @@ from kvtierd.rollout.attempts import AttemptTracker
 from kvtierd.rollout.follower_halts import FollowerHalts
 from kvtierd.rollout.good_settings import SettingsHistory
 from kvtierd.rollout.pending_changes import PendingChanges
-from kvtierd.rollout.records import UnitRolloutRecord
+from kvtierd.rollout.records import RolloutRecord, UnitRolloutRecord
 from kvtierd.rollout.renames import EngineRenames
 from kvtierd.rollout.restart_record import RestartRecord
 from kvtierd.rollout.scheduler import RestartScheduler
@@ -108,9 +108,31 @@ MUTANTS = (
            decision.awaits_head, "return rollout.other_parts", "return False and rollout.other_parts"),
     # -- halts
     Mutant("the values that failed are halted", "halt_outlasts_a_rollback",
-           decision._is_halted_by, "if halts.repeats_attempt(change, failure):", "if False:"),
-    Mutant("a host's own form of them is halted", "halt_covers_a_value_of_the_host",
-           halts.resembles_failure, "failure.stage == Stage.FAILED and", "False and"),
+           decision.halting_failures, "halts.repeats_attempt(change, failure) or", "False or"),
+    Mutant("their keys are halted while the unit is down", "halt_covers_a_value_of_the_host",
+           halts.blocks_keys, "is_unit_down(failure) and", "False and"),
+    Mutant("their keys are free once the unit serves", "other_values_go_on_once_the_failed_engine_serves",
+           halts.blocks_keys, "is_unit_down(failure) and", "True and"),
+    Mutant("an apply lets the failed unit try again", "same_change_goes_through_after_a_rollback",
+           decision.halting_failures, "if not rollout.is_applied:", "if True:"),
+    Mutant("an apply starts a unit that has given up on a change", "apply_tries_the_same_values_again",
+           AttemptTracker.units_to_retry, "units.add(unit)", "pass"),
+    Mutant("nothing automatic tries again", "nothing_automatic_tries_again",
+           decision.halting_failures, "halting += repeated", "pass"),
+    Mutant("two units that have failed do not halt each other", "engines_that_have_both_failed_try_in_turn",
+           decision.halting_failures, "elif repeated:", "elif False:"),
+    Mutant("a unit that is down goes before another retry", "retry_waits_for_an_engine_that_is_down",
+           decision.halting_failures, "if halts.is_unit_down(failure)]", "if False]"),
+    Mutant("a unit that turns clients away goes first", "engine_that_turns_clients_away_tries_first",
+           decision.halting_failures, " or must_go_first", ""),
+    Mutant("a unit that is down may try a correction", "engine_that_is_down_tries_a_correction_at_once",
+           decision.halting_failures, "not has_failed and", "True and"),
+    Mutant("a halt is no problem while the unit tries again", "retry_that_fails_again_costs_one_engine",
+           decision.find_retried_failure, "in rollout.trying_units", "in ()"),
+    Mutant("a follower may try again with its head", "two_host_engine_tries_again_after_a_rollback",
+           FollowerHalts.add_facts, "is_applied=True", "is_applied=False"),
+    Mutant("a renamed engine keeps its failures", "renamed_engine_keeps_its_right_to_try_again",
+           RolloutRecord.record_rename, "dataclasses.replace(failure, unit=successor)", "failure"),
     Mutant("a unit that serves with them ends the halt", "any_serving_engine_ends_a_halt",
            AttemptTracker._disprove_failures, "if not failures:", "if True:"),
     Mutant("a removed host releases nobody", "halt_outlasts_the_failed_host",
@@ -128,14 +150,6 @@ MUTANTS = (
            UnitRolloutRecord.record_start, "trying is not None and tried is None", "trying is not None"),
     Mutant("a removed engine's failure halts the only one left", "halt_outlasts_the_removal_of_the_failed_engine",
            AttemptTracker.is_only_engine, "for failure in failures)", "for failure in ())"),
-    Mutant("a value that has served is no mistake", "value_that_the_failed_engine_has_served_with_is_not_halted",
-           halts.suspect_values, "failure.earlier_values.get(key) != value", "True"),
-    Mutant("a unit that has failed alike brings a correction", "two_failed_engines_do_not_halt_each_others_correction",
-           halts.has_failed_alike, "if not own.serves_with", "if False"),
-    Mutant("a replacement can bring the correction", "correction_under_a_new_name_ends_the_halt",
-           AttemptTracker._record_ready, "self.record.record_corrections(unit, revision)", "pass"),
-    Mutant("a replacement with the earlier values corrects nothing", "way_back_under_a_new_name_releases_nobody",
-           halts.is_corrected_by, " and not has_values(values, failure.earlier_values)", ""),
     # -- starts
     Mutant("a start obeys a halt", "crash_in_a_halt_keeps_the_revision",
            decision.why_start_keeps_revision, "if why := why_halted(rollout):", 'if why := "":'),
@@ -201,10 +215,8 @@ MUTANTS = (
            decision._needs_turn, "held == Stage.TRYING and not record.begun", "False"),
     Mutant("a follower's request does not replace its head's", "apply_on_the_head_outlasts_its_followers_request",
            MultiHostEngines._restart_if_asked, "if not self._node.restarts.find_waiting(", "if True or ("),
-    Mutant("a head's failure counts for its follower", "two_failed_heads_do_not_halt_each_others_followers",
-           decision._is_halted_by, ", *rollout.partner_failures", ""),
-    Mutant("a failure without keys halts any first change", "failure_from_before_an_upgrade_halts_any_first_change",
-           halts.suspect_values, " or not failure.values", ""),
+    Mutant("a failure without keys halts any change", "failure_from_before_an_upgrade_halts_any_change",
+           halts.blocks_keys, " or not failure.values", ""),
     Mutant("a follower's halt holds its head", "correction_on_the_head_alone",
            decision.why_halted, "_why_follower_halts(rollout)", '""'),
     Mutant("a head's upgrade releases no follower", "upgraded_head_leaves_its_follower_halted",

@@ -59,7 +59,7 @@ class Operator:
     def write(self, host, **values):
         for slot in self.slots_on(host):
             # A halted restart is dropped when its change is replaced, and needs another apply or restart.
-            if self._judge.failures.may_halt(service_of(slot), host.settings.values):
+            if self._judge.failures.has_failed(service_of(slot)):
                 self._judge.wish(host, slot).owe_nothing()
         host.settings.values |= values
         host.write_settings()

@@ -16,7 +16,7 @@ _KINDS = {
     "change": 10, "link": 2, "take-back": 2, "rename": 1, "drop": 0.3, "restart": 2, "stop": 1, "start": 1, "ask": 1,
     "pause": 0.3, "crash": 3, "hang": 1.5, "fail-load": 2.5, "reboot": 1, "kill-daemon": 1.5, "kill-after-writes": 3,
     "restart-daemon": 1, "upgrade": 0.7, "partition": 1.5, "remove-host": 0.4, "slow-weights": 0.5,
-    "correct": 4,
+    "correct": 4, "passing-cause": 4,
 }  # fmt: skip
 
 
@@ -84,13 +84,16 @@ def _draw_layout(rng):
     models = rng.choice(("m", "m", "mmn"))
     engines = {}
     for host in hosts:
-        count = rng.choice((2, 3) if len(hosts) == 1 else (1, 1, 2, 3) if len(hosts) == 2 else (1, 1, 2))
+        count = rng.choice(
+            (1, 2, 2, 3) if len(hosts) == 1 else (1, 1, 2, 3) if len(hosts) == 2 else (1, 1, 2)
+        )
         engines[host] = tuple(f"{rng.choice(models)}{number}" for number in range(1, count + 1))
     if rng.random() < 0.01:
         engines["a"] = tuple(f"m{number}" for number in range(1, 17))
     elif len(hosts) > 1 and rng.random() < 0.15:
         engines |= dict.fromkeys("ab", rng.choice((("w1",), ("w1", "w2"), ("w1", "w2"))))
     chances = {"group": 0.4, "pool": 0.6, "gateway": 0.3, "config": 0.25, "flush": 0.2, "retries": 0.2}
+    chances["long-loads"] = 0.05
     return Layout(engines, frozenset(feature for feature, chance in chances.items() if rng.random() < chance))
 
 
@@ -104,6 +107,7 @@ class _StepDrawer:
         self._written_values = []
         self._hung_engines = set()
         self._has_failed_load = False
+        self._may_load_long = "long-loads" in layout.features
 
     def draw(self, number):
         steps = None
@@ -122,6 +126,11 @@ class _StepDrawer:
         has_pool = "pool" in self._layout.features
         value = str(number) if self._only_good_changes else pick((f"bad{number}", str(number)))
         match kind:
+            case "change" if self._may_load_long:
+                self._may_load_long = False  # one is enough, and it takes a minute of CPU
+                return [f"slow-load {host} {engine}", *self._change(self._hosts, value)]
+            case "passing-cause":
+                return self._change_with_passing_cause(host, engine, some_hosts, number)
             case "change":
                 return self._change(some_hosts, value)
             case "link":
@@ -162,6 +171,18 @@ class _StepDrawer:
             case "slow-weights":
                 return [f"slow-weights {host} 2"]
         return []
+
+    def _change_with_passing_cause(self, host, engine, hosts, number):
+        """Applies a good value while one host lacks a card, a mount or memory, and perhaps takes the value back."""
+        pick = self._rng.choice
+        key = pick(self._keys)
+        self._written_values.append(f"{key}={number}")
+        change = [f"apply {hosts} {key}={number}", "wait 25"]
+        way_back = pick(([], [f"apply {hosts} {key}=0", "wait 15"]))
+        cause = pick(("card", "unmount", "fill-memory"))
+        if cause == "card":
+            return [f"break-card {host} {engine}", *change, f"mend-card {host} {engine}", *way_back]
+        return [f"{cause} {host} {pick((20, 20, 35))}", *change, *way_back]
 
     def _correct_host_by_host(self, number):
         """Gives the key of the last bad value a good one, on one host after the other in any order."""

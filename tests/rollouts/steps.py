@@ -10,7 +10,7 @@ import re
 from google.protobuf import text_format
 
 from kvtierd.control.v1 import control_pb2 as pb
-from tests.rollouts.judge.progress import members_of, unfinished_work
+from tests.rollouts.judge.progress import members_of, unexplained_work
 from tests.rollouts.layout import MISTAKES, model_path
 from tests.rollouts.operator import Operator
 from tests.rollouts.world.driver import FAILED_LOAD_LINE
@@ -219,6 +219,20 @@ class Steps:
         for host in self._hosts(hosts):
             host.backend.broken_slots.add(slot)
 
+    def mend_card(self, hosts, slot):
+        for host in self._hosts(hosts):
+            host.backend.broken_slots.discard(slot)
+
+    def fill_memory(self, hosts, seconds):
+        """Lets another process take the memory for so long. Engines and holders that start meanwhile fail."""
+        for host in self._hosts(hosts):
+            host.backend.memory_free_seconds = self._world.now_seconds + float(seconds)
+
+    def slow_load(self, hosts, slot):
+        """Makes the engine's next start take 15 minutes."""
+        for host in self._hosts(hosts):
+            host.backend.slow_slots.add(slot)
+
     def slow_weights(self, hosts, seconds):
         for host in self._hosts(hosts):
             host.weights_read_seconds = float(seconds)
@@ -324,8 +338,8 @@ class Steps:
         reads = host.weights_reads - reads_before
         self._expect(not reads, f"{name} has read weights {reads} times")
 
-    def expect_done(self):
-        work = unfinished_work(self._world)
+    async def expect_done(self):
+        work = await unexplained_work(self._world, self.operator)
         self._expect(not work, "; ".join(work))
 
     def expect_event(self, kind):

@@ -165,7 +165,7 @@ class Attempt:
     serves_with: str = ""
     values: Mapping[str, str] = dataclasses.field(default_factory=dict)
     turns_clients_away: bool = False
-    earlier_values: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    absence: str = ""
 
 
 class Replica(NamedTuple):

@@ -359,7 +359,7 @@ def _attempt_to_wire(attempt: Attempt) -> pb.Attempt:
         serves_with=attempt.serves_with,
         values=attempt.values,
         turns_clients_away=attempt.turns_clients_away,
-        earlier_values=attempt.earlier_values,
+        absence=attempt.absence,
     )
 
 
@@ -541,7 +541,7 @@ def _attempt_from_wire(node: str, wire: pb.Attempt) -> Attempt:
         serves_with=validate_text("serves_with", wire.serves_with),
         turns_clients_away=wire.turns_clients_away,
         values=_values_from_wire(wire.values),
-        earlier_values=_values_from_wire(wire.earlier_values),
+        absence=validate_text("absence", wire.absence),
     )
 
 

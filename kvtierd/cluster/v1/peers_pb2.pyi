@@ -300,7 +300,7 @@ class Replica(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., serving: _Optional[bool] = ..., served_name: _Optional[str] = ..., role: _Optional[str] = ..., has_process: _Optional[bool] = ..., runs_old: _Optional[bool] = ...) -> None: ...
 
 class Attempt(_message.Message):
-    __slots__ = ("id", "unit", "stage", "services", "change", "cause", "serves_with", "values", "turns_clients_away", "earlier_values", "revision")
+    __slots__ = ("id", "unit", "stage", "services", "change", "cause", "serves_with", "values", "turns_clients_away", "earlier_values", "revision", "absence")
     class ValuesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -326,6 +326,7 @@ class Attempt(_message.Message):
     TURNS_CLIENTS_AWAY_FIELD_NUMBER: _ClassVar[int]
     EARLIER_VALUES_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
+    ABSENCE_FIELD_NUMBER: _ClassVar[int]
     id: str
     unit: str
     stage: str
@@ -337,7 +338,8 @@ class Attempt(_message.Message):
     turns_clients_away: bool
     earlier_values: _containers.ScalarMap[str, str]
     revision: str
-    def __init__(self, id: _Optional[str] = ..., unit: _Optional[str] = ..., stage: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., cause: _Optional[str] = ..., serves_with: _Optional[str] = ..., values: _Optional[_Mapping[str, str]] = ..., turns_clients_away: _Optional[bool] = ..., earlier_values: _Optional[_Mapping[str, str]] = ..., revision: _Optional[str] = ...) -> None: ...
+    absence: str
+    def __init__(self, id: _Optional[str] = ..., unit: _Optional[str] = ..., stage: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., cause: _Optional[str] = ..., serves_with: _Optional[str] = ..., values: _Optional[_Mapping[str, str]] = ..., turns_clients_away: _Optional[bool] = ..., earlier_values: _Optional[_Mapping[str, str]] = ..., revision: _Optional[str] = ..., absence: _Optional[str] = ...) -> None: ...
 
 class Incident(_message.Message):
     __slots__ = ("plugin", "weights", "cause", "number", "opened_by", "healed", "suspects", "hands_over")

@@ -30,7 +30,7 @@ from kvtierd.plan.engine import API_VERSION
 from kvtierd.plan.memcache.limits import why_meta_restart_empties
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.link import PoolLink
-from kvtierd.rollout.halts import HALT_ADVICE
+from kvtierd.rollout.halts import ROLLBACK_ADVICE
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -69,7 +69,7 @@ def _is_outcome(action: _UnitAction, before: UnitView | None, view: UnitView) ->
 def _still_queued_error(restart: Restart, *, is_halted: bool) -> UnitError:
     """Describes a restart that still waits when its caller gives up."""
     if is_halted:
-        advice = HALT_ADVICE
+        advice = "; ".join(filter(None, (restart.advice, ROLLBACK_ADVICE)))
     else:
         # A new request replaces the queued one, so it needs the same flag. A later one would restart the unit again.
         command = "kvtierctl restart --ignore-halt" if restart.ignores_halt else "kvtierctl restart"
@@ -129,7 +129,11 @@ class NodeVerbs:
     @verb("Status")
     async def status(self) -> pb.StatusReply:
         """Refreshes the units' last lines and the check of the settings file, and returns the node's status."""
-        await asyncio.gather(self._node.supervisor.refresh_lines(), self._status.settings_watch.refresh())
+        await asyncio.gather(
+            self._node.supervisor.refresh_lines(),
+            self._status.settings_watch.refresh(),
+            self._status.edited_options.refresh(),
+        )
         return status_message(self._status.read())
 
     @verb("GetPlan")

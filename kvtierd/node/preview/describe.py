@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.wording import state_sentence
@@ -53,6 +53,7 @@ def describe_change(
     running: Mapping[str, str],
     files: Sequence[str],
     workers: Sequence[pb.GatewayWorker],
+    retried: Collection[str] = (),
 ) -> pb.ReloadReply:
     """Returns the effect that new settings and their plan have once the stale units have restarted.
 
@@ -60,8 +61,11 @@ def describe_change(
         running: The digests of the running units, without the differences from ``plan`` that need no restart.
         files: The generated files that change.
         workers: The engines of all nodes, as the gateways see them now.
+        retried: The units that are down by an earlier change, and count as changed again.
     """
     changes = _compare_with_plan_in_force(node, settings, plan, running)
+    down = {*changes.changed_down_units, *retried} - running.keys()
+    changes = dataclasses.replace(changes, changed_down_units=[u.id for u in plan.units if u.id in down])
     actual_digests = node.supervisor.running_digests()
     differences = node.applied.differences(revision, actual_digests)
     renamed = renamed_engines(node.applied.served_names(actual_digests), revision.served_names)

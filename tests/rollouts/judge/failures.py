@@ -18,14 +18,12 @@ class Failure:
         values: The values that differ from the unit's last good ones. If the daemon may have missed that a run served,
             they are all that differ from any run which it may take for the last good one.
         known_seconds: By host, since when it is sure to know. Only the failures of bad values must become known.
-        has_unknown_keys: Release 0.4.0 recorded it, without its keys, and its unit was still down at the upgrade.
     """
 
     run: object
     values: dict[str, str]
     possible_values: list[dict[str, str]]
     known_seconds: dict[str, float] = dataclasses.field(default_factory=dict)
-    has_unknown_keys: bool = False
 
     def __str__(self):
         return (
@@ -37,6 +35,7 @@ class Failures:
     def __init__(self, world):
         self._world = world
         self._failures = []
+        self._lost_starts = []  # the runs that have ended before they were seen to serve
         self._noticed_runs = set()
         self._served_runs = []
         self.values_at_upgrade = {}  # by host and key
@@ -54,6 +53,8 @@ class Failures:
         return run in self._noticed_runs
 
     def unit_ended(self, run):
+        if not self.is_noticed(run):
+            self._lost_starts.append(run)
         good_runs = self._last_good_runs(run)
         differences = [dict(run.values.items() - good.values.items()) for good in good_runs]
         if self.is_noticed(run) or not any(differences):
@@ -99,8 +100,6 @@ class Failures:
         """Lets a host forget, since an older release has rewritten its files."""
         for failure in self._failures:
             failure.known_seconds.pop(host.name, None)
-            if failure.run.host is host and not self.is_noticed(host.backend.last_runs[failure.run.slot]):
-                failure.has_unknown_keys = True
         for key in "CP":
             self.values_at_upgrade[host, key] = host.settings.values[key]
 
@@ -130,45 +129,37 @@ class Failures:
         self._world.loop.call_later(seconds, check, context=self._world.loop.context)
 
     def known_halt(self, run, at_seconds):
-        """Returns another unit's failure that the run's host knew at that time, and whose values the run has."""
+        """Returns another unit's failure that the run's host knew at that time, and whose values the run has.
+
+        Returns ``None`` if the run is no second engine to get them: it has failed too, and tries again.
+        """
+        own = [failure for failure in self._failures if failure.run.identity == run.identity]
+        if any(values.items() <= run.values.items() for each in own for values in each.possible_values):
+            return None
         for failure in self._failures:
-            is_rival = failure.run.service == run.service and failure.run.identity != run.identity
+            is_rival = failure.run.service == run.service and failure not in own
             is_known = failure.known_seconds.get(run.host.name, 1e9) <= at_seconds
             if is_rival and is_known and failure.values.items() <= run.values.items():
                 return failure
         return None
 
-    def may_halt(self, service, values):
-        """Whether these values include those of a failure, and nothing has served with those since."""
-        return any(
-            failed.items() <= values.items()
-            and not self.has_served(service, failed, failure.run.ended_seconds)
-            for failure in self._failures
-            if failure.run.service == service
-            for failed in failure.possible_values
-        )
+    def has_failed(self, service):
+        """Whether a start of the service has come to nothing, or a start of any engine on one of its hosts."""
+        hosts = {
+            host for host in self._world.hosts.values() for slot in host.settings.names if slot[0] == service
+        }
+        exited_hosts = {
+            run.host for run in self._lost_starts if run.kind == "engine" and run.ended_by == "exit"
+        }
+        return any(run.service == service for run in self._lost_starts) or not hosts.isdisjoint(exited_hosts)
 
-    def may_halt_on(self, host, values):
-        """Whether an engine of any model on this host is down, and has failed with some of these values."""
-        return any(
-            failed.items() <= values.items() and not host.backend.last_runs[failure.run.slot].serves
-            for failure in self._failures
-            if failure.run.host is host and failure.run.kind == "engine"
-            for failed in failure.possible_values
-        )
+    def failed_slots(self):
+        """Returns the host and slot of each unit that has lost a start."""
+        return {(run.host, run.slot) for run in self._lost_starts}
 
-    def may_resemble(self, service, host):
-        """Whether the host changes a key that has failed elsewhere, and has not been corrected there in the same way."""
-        for failure in self._failures:
-            earlier_runs = self._last_good_runs(failure.run)
-            suspect_keys = failure.run.values if failure.has_unknown_keys else failure.values
-            for key in suspect_keys if failure.run.service == service else ():
-                corrections = {failure.run.host.settings.values[key]} - {
-                    run.values[key] for run in earlier_runs
-                }
-                if host.settings.values[key] not in {"0", *corrections}:
-                    return True
-        return False
+    def is_broken(self, run):
+        """Whether the run has exited although its unit has served with the same values before."""
+        return run.ended_by == "exit" and any(good.values == run.values for good in self._last_good_runs(run))
 
     def has_served(self, service, values, since_seconds=0.0):
         return any(

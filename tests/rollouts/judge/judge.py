@@ -168,8 +168,11 @@ class Judge:
             return
         if not stop.was_repair:
             violate("7", f"{run} was restarted, although nobody had asked for that")
-        elif changed_keys:
+        elif changed_keys and self._has_other_engines(run):
             violate("3", f"an automatic restart has brought {run} another {', '.join(sorted(changed_keys))}")
+
+    def _has_other_engines(self, run):
+        return len(run.host.settings.peers) > 1 or len(run.host.settings.names) > 1 or run.kind != "engine"
 
     def _check_change_after_fault(self, run, wish):
         if self.failures.tries_change(run.previous):

@@ -1,20 +1,42 @@
-"""Invariant 4: what is still to be done when the faults have stopped."""
+"""Invariants 4 and 10: what is still to be done when the faults have stopped."""
 
 from __future__ import annotations
 
-from tests.rollouts.world.runs import is_bad, service_of
+from tests.rollouts.world.runs import service_of
 
 
-def unfinished_work(world):
-    """Returns a sentence for each thing that the daemons must still do by themselves."""
-    if _is_blocked(world, "pool", "P"):
-        return []  # engines may wait for the pool
-    work = []
-    blocked_models = {model for model in "mnw" if _is_blocked(world, model, "XYWC")}
+async def unexplained_work(world, operator):
+    """Returns a sentence for each thing that the daemons must still do by themselves.
+
+    An operator's stop explains why a service waits. So does a failed start, if some node's status has a problem.
+    """
+    services = {service_of(slot) for _, slot in slots_of(world)}
+    waiting = {service_of(slot) for host, slot in slots_of(world) if world.judge.wish(host, slot).is_stopped}
+    work = _unfinished_work(world, waiting)
+    failed = {service for service in services if world.judge.failures.has_failed(service)}
+    if work and failed and any([(await operator.status(host)).problems for host in members_of(world)]):
+        return _unfinished_work(world, waiting | failed)
+    return work
+
+
+def missing_values(world):
+    """Returns a sentence for each unit that does not serve with what its host's files say, and for other open work."""
+    work = _unfinished_work(world, set())
     for host, slot in slots_of(world):
-        if service_of(slot) not in blocked_models:
-            work.append(_why_unfinished(world, host, slot))
-    if not blocked_models:
+        run = host.backend.last_runs[slot]
+        lacking = {
+            key: host.settings.values[key] for key, _ in run.values.items() - host.settings.values.items()
+        }
+        work += [f"{run} lacks {key}={value}" for key, value in sorted(lacking.items())]
+    return work
+
+
+def _unfinished_work(world, waiting_services):
+    if "pool" in waiting_services:
+        return []  # engines may wait for the pool
+    slots = [(host, slot) for host, slot in slots_of(world) if service_of(slot) not in waiting_services]
+    work = [_why_unfinished(world, host, slot) for host, slot in slots]
+    if not waiting_services:
         work += _unfinished_healing(world)
     return list(filter(None, work))
 
@@ -31,27 +53,6 @@ def slots_of(world):
 
 def members_of(world):
     return [world.hosts[name] for name in world.master.settings.peers]
-
-
-def _is_blocked(world, service, keys):
-    """Whether a halt, a dead card or the operator's stop may stand in the way of the service's restarts."""
-    for host, slot in slots_of(world):
-        if service != service_of(slot):
-            continue
-        values = {key: host.settings.values[key] for key in keys}
-        run = host.backend.last_runs.get(slot)
-        has_failed = run is not None and run.has_bad_value
-        failures = world.judge.failures
-        is_halted = any(map(is_bad, values.values())) or failures.may_halt(service, values)
-        is_halted |= failures.may_resemble(service, host) or failures.may_halt_on(host, values)
-        if (
-            has_failed
-            or is_halted
-            or slot in host.backend.broken_slots
-            or world.judge.wish(host, slot).is_stopped
-        ):
-            return True
-    return False
 
 
 def _why_unfinished(world, host, slot):

@@ -28,7 +28,9 @@ class Turns:
 
     def _must_be_respected(self, other, run):
         since_seconds = other.stopping_seconds or other.ended_seconds
-        if other.service != run.service or self._world.now_seconds - since_seconds > LONGEST_TURN_SECONDS:
+        is_loading = other.host.backend.last_runs[other.slot].is_in_long_load
+        is_overdue = self._world.now_seconds - since_seconds > LONGEST_TURN_SECONDS and not is_loading
+        if other.service != run.service or is_overdue:
             return False
         hosts = self._world.hosts
         return not any(

@@ -12,6 +12,7 @@ from tests.rollouts.world.driver import FATAL_EXIT_CODE, READY_LINE
 from tests.rollouts.world.runs import Run, read_values
 
 LOAD_SECONDS = {"engine": 8.0, "pool": 1.0, "meta": 0.5, "endpoint": 0.3, "gateway": 0.5}
+LONG_LOAD_SECONDS = 900.0
 STOP_SECONDS = 1.0
 POLL_SECONDS = 0.25
 FIRST_PID = 2**22 + 1  # above the kernel's limit, so that no real process has such an id
@@ -26,14 +27,28 @@ class SimulatedBackend:
         self.runs = {}
         self.last_runs = {}
         self.broken_slots = set()  # whose card has died
+        self.slow_slots = set()  # whose next load is long
+        self.memory_free_seconds = 0.0
         self._world = world
         self._host = host
+        self.loading_runs = set()
         self._waiters = []
         self._changes = 0
         self._seen_changes = 0
 
     def running(self, kind=None):
         return [run for run in self.runs.values() if run.is_running and kind in {None, run.kind}]
+
+    @property
+    def can_load(self):
+        """Whether the weights and the memory are back, and every start that has lacked them has ended."""
+        back_seconds = max(self._host.mounted_seconds, self.memory_free_seconds)
+        return self._world.now_seconds >= back_seconds and not any(map(self._lacks_resources, self.running()))
+
+    def _lacks_resources(self, run):
+        lacks_weights = run.kind == "engine" and run.started_seconds < self._host.mounted_seconds
+        lacks_memory = run.kind in {"engine", "pool"} and run.started_seconds < self.memory_free_seconds
+        return (lacks_weights or lacks_memory) and run in self.loading_runs
 
     def log(self, run, line):
         run.lines.append(line)
@@ -54,9 +69,10 @@ class SimulatedBackend:
 
     async def _load(self, run):
         world = self._world
-        await asyncio.sleep(LOAD_SECONDS[run.kind])
-        lacks_weights = run.kind == "engine" and run.started_seconds < self._host.mounted_seconds
-        if run.has_bad_value or lacks_weights or run.slot in self.broken_slots:
+        await asyncio.sleep(LONG_LOAD_SECONDS if run.has_long_load else LOAD_SECONDS[run.kind])
+        has_failed = run.has_bad_value or self._lacks_resources(run) or run.slot in self.broken_slots
+        self.loading_runs.discard(run)
+        if has_failed:
             retries = "retries" in world.layout.features
             self.end(run, "exit", 1 if retries else FATAL_EXIT_CODE)
         while run.is_active and not (self._join_pool(run) and self._join_partners(run)):
@@ -75,16 +91,10 @@ class SimulatedBackend:
         if run.kind != "engine" or len(run.hosts) == 1 or run.partners:
             return not run.has_lost_partner
         parts = [self._world.hosts[name].backend.last_runs.get(run.slot) for name in run.hosts]
-        oldest_start_seconds = self._world.now_seconds - LOAD_SECONDS["engine"]
         for part in parts:
-            if (
-                part is None
-                or not part.is_active
-                or part.partners
-                or part.started_seconds > oldest_start_seconds
-            ):
+            if part is None or not part.is_active or part.partners:
                 return False
-            if part.has_bad_value or not self._join_pool(part):
+            if part.has_bad_value or part in part.host.backend.loading_runs or not self._join_pool(part):
                 return False
         for part in parts:
             part.partners = tuple(other for other in parts if other is not part)
@@ -125,6 +135,9 @@ class SimulatedBackend:
         values = read_values(self._host, spec)
         run = Run(self._host, spec, slot, process, values, world.now_seconds, self.last_runs.get(slot))
         self.runs[spec.id] = self.last_runs[slot] = run
+        self.loading_runs.add(run)
+        run.has_long_load = slot in self.slow_slots
+        self.slow_slots.discard(slot)
         world.trace(f"  {run} starts {' '.join(f'{key}={value}' for key, value in values.items())}")
         if spec.kind == "gateway":
             start_counting(run)

@@ -52,6 +52,7 @@ class Run:
     ended_seconds: float | None = None
     ended_by: str = ""
     is_hung: bool = False
+    has_long_load: bool = False
     generated_tokens: int = 0
     rank: int | None = None
     has_wrong_blocks: bool = False
@@ -92,6 +93,10 @@ class Run:
     def is_active(self):
         """Whether it runs and has got no stop signal."""
         return self.is_running and self.stopping_seconds is None
+
+    @property
+    def is_in_long_load(self):
+        return self.has_long_load and self.is_active and self.loaded_seconds is None
 
     @property
     def listens(self):

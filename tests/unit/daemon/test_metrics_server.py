@@ -27,6 +27,7 @@ from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.observe.observer import Observer
 from kvtierd.observe.snapshot import Snapshot
+from kvtierd.rollout.edited_options import EditedOptions
 from kvtierd.rollout.restart_record import RestartRecord
 from kvtierd.traffic.monitor import TrafficMonitor
 from tests.support.mentions import InOrder
@@ -69,6 +70,7 @@ class ServerDriver:
             keys=mock_of(IdentityController),
             gateway=mock_of(GatewayMembership, status=lambda: None),
             observer=mock_of(Observer, build_snapshot=lambda: Snapshot(0.0, "")),
+            edited_options=mock_of(EditedOptions),
             restart_record=RestartRecord(self.node, print),
             settings_watch=SettingsWatch(self.node),
             multi_host=mock_of(MultiHostEngines, other_parts=lambda _: {}),

@@ -168,7 +168,7 @@ async def test_force_goes_ahead(make_world):
 @pytest.mark.parametrize("value", ["bad", "slow"])
 async def test_taking_it_back_on_the_first_host_releases_nobody(make_world, value):
     world, a, b, c = await make_world(value)
-    b.apply("bad, with this host's own value" if value == "bad" else value)
+    b.apply(value)
     await world.settle()
     a.apply("old")
     await world.settle()
@@ -179,7 +179,7 @@ async def test_taking_it_back_on_the_first_host_releases_nobody(make_world, valu
     assert await world.settle() == ["good"] * 3
 
 
-async def test_an_engine_that_has_failed_with_the_change_before_is_not_released_either(make_world):
+async def test_an_engine_tries_again_only_when_no_other_is_down_by_the_change(make_world):
     world, a, b, _ = await make_world("bad")
     b.apply("bad")
     await world.settle()
@@ -189,11 +189,7 @@ async def test_an_engine_that_has_failed_with_the_change_before_is_not_released_
     a.apply("bad")
     assert await world.settle() == ["old", "bad", "old"]
     b.apply("old")
-    assert await world.settle() == ["old", "old", "old"]
-    world.mended = True
-    b.restart(ignores_halt=True)
-    b.apply("bad")
-    assert await world.settle() == ["bad", "bad", "old"]
+    assert await world.settle() == ["bad", "old", "old"]
 
 
 async def test_an_engine_that_has_served_with_the_change_before_is_not_released_either(make_world):
@@ -220,15 +216,14 @@ async def test_the_hold_ends_when_the_first_engine_serves_with_the_change(make_w
     assert a.attempts.record.own_attempts == ()
 
 
-async def test_a_correction_goes_ahead_unless_it_has_failed_too(make_world):
-    world, _, b, c = await make_world("bad")
-    b.apply("bad")
-    c.apply("bad")
-    await world.settle()
-    b.apply("bad too")
-    await world.settle()
-    c.apply("bad too")
-    assert await world.settle() == ["bad", "bad too", "old"]
+@pytest.mark.parametrize(("value", "started"), [("good", 3), ("bad too", 1)])
+async def test_the_engine_that_is_down_tries_a_correction_first(make_world, value, started):
+    world, a, b, c = await make_world("bad")
+    b.apply(value)
+    c.apply(value)
+    assert await world.settle() == ["bad", "old", "old"]
+    a.apply(value)
+    assert (await world.settle()).count(value) == started
 
 
 @pytest.mark.parametrize("value", ["old", "half copied"])
@@ -249,12 +244,11 @@ async def test_other_models_and_restarts_without_a_change_do_not_wait(make_world
     assert [restart.state for restart in restarts] == ["done", "done"]
 
 
-async def test_a_host_on_which_the_change_worked_may_go_back(make_world):
-    world, a, b, _ = await make_world("good")
-    b.apply("bad")
+async def test_a_change_of_other_settings_goes_ahead_while_an_engine_is_down(make_world):
+    world, _, b, _ = await make_world("bad")
+    restart = b.apply("old", LOG_LEVEL="debug")
     await world.settle()
-    a.apply("old")
-    assert await world.settle() == ["old", "bad", "old"]
+    assert restart.state == "done"
 
 
 @pytest.mark.parametrize("value", ["bad", "slow"])
