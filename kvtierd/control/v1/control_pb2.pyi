@@ -376,7 +376,7 @@ class SsdDevice(_message.Message):
     def __init__(self, name: _Optional[str] = ..., unit: _Optional[str] = ..., size_bytes: _Optional[int] = ..., off: _Optional[str] = ..., written_bytes: _Optional[int] = ..., written_bytes_per_day: _Optional[float] = ..., measured_seconds: _Optional[float] = ..., healthy: _Optional[bool] = ..., wear_used_percent: _Optional[int] = ..., life_left_days: _Optional[float] = ..., health_problem: _Optional[str] = ..., summary: _Optional[str] = ...) -> None: ...
 
 class Unit(_message.Message):
-    __slots__ = ("id", "kind", "name", "state", "reason", "pid", "since", "restarts", "next_try_in_seconds", "last_lines", "stale", "last_exit", "remark", "other_parts", "standby", "automatic_restarts", "suspended", "advised", "blocked")
+    __slots__ = ("id", "kind", "name", "state", "reason", "pid", "since", "restarts", "next_try_in_seconds", "last_lines", "stale", "last_exit", "remark", "other_parts", "standby", "automatic_restarts", "suspended", "advised", "blocked", "failed_starts")
     ID_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -396,6 +396,7 @@ class Unit(_message.Message):
     SUSPENDED_FIELD_NUMBER: _ClassVar[int]
     ADVISED_FIELD_NUMBER: _ClassVar[int]
     BLOCKED_FIELD_NUMBER: _ClassVar[int]
+    FAILED_STARTS_FIELD_NUMBER: _ClassVar[int]
     id: str
     kind: str
     name: str
@@ -415,7 +416,18 @@ class Unit(_message.Message):
     suspended: bool
     advised: bool
     blocked: bool
-    def __init__(self, id: _Optional[str] = ..., kind: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., pid: _Optional[int] = ..., since: _Optional[float] = ..., restarts: _Optional[int] = ..., next_try_in_seconds: _Optional[float] = ..., last_lines: _Optional[_Iterable[str]] = ..., stale: _Optional[bool] = ..., last_exit: _Optional[str] = ..., remark: _Optional[str] = ..., other_parts: _Optional[_Iterable[_Union[OtherPart, _Mapping]]] = ..., standby: _Optional[bool] = ..., automatic_restarts: _Optional[int] = ..., suspended: _Optional[bool] = ..., advised: _Optional[bool] = ..., blocked: _Optional[bool] = ...) -> None: ...
+    failed_starts: FailedStarts
+    def __init__(self, id: _Optional[str] = ..., kind: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., pid: _Optional[int] = ..., since: _Optional[float] = ..., restarts: _Optional[int] = ..., next_try_in_seconds: _Optional[float] = ..., last_lines: _Optional[_Iterable[str]] = ..., stale: _Optional[bool] = ..., last_exit: _Optional[str] = ..., remark: _Optional[str] = ..., other_parts: _Optional[_Iterable[_Union[OtherPart, _Mapping]]] = ..., standby: _Optional[bool] = ..., automatic_restarts: _Optional[int] = ..., suspended: _Optional[bool] = ..., advised: _Optional[bool] = ..., blocked: _Optional[bool] = ..., failed_starts: _Optional[_Union[FailedStarts, _Mapping]] = ...) -> None: ...
+
+class FailedStarts(_message.Message):
+    __slots__ = ("count", "error", "advice")
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    ADVICE_FIELD_NUMBER: _ClassVar[int]
+    count: int
+    error: str
+    advice: str
+    def __init__(self, count: _Optional[int] = ..., error: _Optional[str] = ..., advice: _Optional[str] = ...) -> None: ...
 
 class OtherPart(_message.Message):
     __slots__ = ("node", "state", "reason")
@@ -523,7 +535,7 @@ class HitRateCurve(_message.Message):
     def __init__(self, reason: _Optional[str] = ..., summary: _Optional[str] = ..., points: _Optional[_Iterable[_Union[HitRateCurve.Point, _Mapping]]] = ..., measured_hit_rate: _Optional[float] = ..., sampling_rate: _Optional[float] = ..., error: _Optional[float] = ...) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("node", "series", "emulated", "epoch", "master", "backend", "version", "memcache_version", "tier_state", "tier_reasons", "tiers", "units", "clients", "hugepages", "problems", "endpoint_mode", "started", "at", "role", "master_why", "view_age_seconds", "paused", "last_decision", "next_decision", "dry_run", "notes", "gateway", "pending_restarts", "halted_restarts", "relay_processes", "relay_failures", "planning", "ignored_figures", "saves_paused", "awaits_turn", "curve", "benefits", "models", "outages")
+    __slots__ = ("node", "series", "emulated", "epoch", "master", "backend", "version", "memcache_version", "tier_state", "tier_reasons", "tiers", "units", "clients", "hugepages", "problems", "endpoint_mode", "started", "at", "role", "master_why", "view_age_seconds", "paused", "last_decision", "next_decision", "dry_run", "notes", "gateway", "pending_restarts", "halted_restarts", "relay_processes", "relay_failures", "planning", "ignored_figures", "saves_paused", "awaits_turn", "curve", "benefits", "models", "outages", "waiting_restarts", "edit_note")
     NODE_FIELD_NUMBER: _ClassVar[int]
     SERIES_FIELD_NUMBER: _ClassVar[int]
     EMULATED_FIELD_NUMBER: _ClassVar[int]
@@ -563,6 +575,8 @@ class StatusReply(_message.Message):
     BENEFITS_FIELD_NUMBER: _ClassVar[int]
     MODELS_FIELD_NUMBER: _ClassVar[int]
     OUTAGES_FIELD_NUMBER: _ClassVar[int]
+    WAITING_RESTARTS_FIELD_NUMBER: _ClassVar[int]
+    EDIT_NOTE_FIELD_NUMBER: _ClassVar[int]
     node: str
     series: str
     emulated: bool
@@ -602,7 +616,9 @@ class StatusReply(_message.Message):
     benefits: _containers.RepeatedCompositeFieldContainer[PoolBenefit]
     models: _containers.RepeatedCompositeFieldContainer[ModelTraffic]
     outages: _containers.RepeatedCompositeFieldContainer[Outage]
-    def __init__(self, node: _Optional[str] = ..., series: _Optional[str] = ..., emulated: _Optional[bool] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., backend: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., tier_state: _Optional[str] = ..., tier_reasons: _Optional[_Iterable[str]] = ..., tiers: _Optional[_Iterable[_Union[Tier, _Mapping]]] = ..., units: _Optional[_Iterable[_Union[Unit, _Mapping]]] = ..., clients: _Optional[_Iterable[_Union[EndpointClient, _Mapping]]] = ..., hugepages: _Optional[_Union[Hugepages, _Mapping]] = ..., problems: _Optional[_Iterable[str]] = ..., endpoint_mode: _Optional[str] = ..., started: _Optional[float] = ..., at: _Optional[float] = ..., role: _Optional[str] = ..., master_why: _Optional[str] = ..., view_age_seconds: _Optional[float] = ..., paused: _Optional[bool] = ..., last_decision: _Optional[_Union[Decision, _Mapping]] = ..., next_decision: _Optional[_Union[Decision, _Mapping]] = ..., dry_run: _Optional[bool] = ..., notes: _Optional[_Iterable[str]] = ..., gateway: _Optional[_Union[Gateway, _Mapping]] = ..., pending_restarts: _Optional[_Iterable[str]] = ..., halted_restarts: _Optional[_Iterable[_Union[HaltedRestart, _Mapping]]] = ..., relay_processes: _Optional[int] = ..., relay_failures: _Optional[int] = ..., planning: _Optional[bool] = ..., ignored_figures: _Optional[_Iterable[str]] = ..., saves_paused: _Optional[bool] = ..., awaits_turn: _Optional[bool] = ..., curve: _Optional[_Union[HitRateCurve, _Mapping]] = ..., benefits: _Optional[_Iterable[_Union[PoolBenefit, _Mapping]]] = ..., models: _Optional[_Iterable[_Union[ModelTraffic, _Mapping]]] = ..., outages: _Optional[_Iterable[_Union[Outage, _Mapping]]] = ...) -> None: ...
+    waiting_restarts: _containers.RepeatedCompositeFieldContainer[WaitingRestart]
+    edit_note: str
+    def __init__(self, node: _Optional[str] = ..., series: _Optional[str] = ..., emulated: _Optional[bool] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., backend: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., tier_state: _Optional[str] = ..., tier_reasons: _Optional[_Iterable[str]] = ..., tiers: _Optional[_Iterable[_Union[Tier, _Mapping]]] = ..., units: _Optional[_Iterable[_Union[Unit, _Mapping]]] = ..., clients: _Optional[_Iterable[_Union[EndpointClient, _Mapping]]] = ..., hugepages: _Optional[_Union[Hugepages, _Mapping]] = ..., problems: _Optional[_Iterable[str]] = ..., endpoint_mode: _Optional[str] = ..., started: _Optional[float] = ..., at: _Optional[float] = ..., role: _Optional[str] = ..., master_why: _Optional[str] = ..., view_age_seconds: _Optional[float] = ..., paused: _Optional[bool] = ..., last_decision: _Optional[_Union[Decision, _Mapping]] = ..., next_decision: _Optional[_Union[Decision, _Mapping]] = ..., dry_run: _Optional[bool] = ..., notes: _Optional[_Iterable[str]] = ..., gateway: _Optional[_Union[Gateway, _Mapping]] = ..., pending_restarts: _Optional[_Iterable[str]] = ..., halted_restarts: _Optional[_Iterable[_Union[HaltedRestart, _Mapping]]] = ..., relay_processes: _Optional[int] = ..., relay_failures: _Optional[int] = ..., planning: _Optional[bool] = ..., ignored_figures: _Optional[_Iterable[str]] = ..., saves_paused: _Optional[bool] = ..., awaits_turn: _Optional[bool] = ..., curve: _Optional[_Union[HitRateCurve, _Mapping]] = ..., benefits: _Optional[_Iterable[_Union[PoolBenefit, _Mapping]]] = ..., models: _Optional[_Iterable[_Union[ModelTraffic, _Mapping]]] = ..., outages: _Optional[_Iterable[_Union[Outage, _Mapping]]] = ..., waiting_restarts: _Optional[_Iterable[_Union[WaitingRestart, _Mapping]]] = ..., edit_note: _Optional[str] = ...) -> None: ...
 
 class ModelTraffic(_message.Message):
     __slots__ = ("model", "gateway", "ready_engines", "engines", "source", "requests", "failures", "ttft_p50_seconds", "ttft_p95_seconds", "outage")
@@ -697,6 +713,14 @@ class GatewayWorker(_message.Message):
     rank_urls: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, node: _Optional[str] = ..., unit: _Optional[str] = ..., url: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., requests: _Optional[int] = ..., model: _Optional[str] = ..., handover: _Optional[str] = ..., rank_urls: _Optional[_Iterable[str]] = ...) -> None: ...
 
+class WaitingRestart(_message.Message):
+    __slots__ = ("unit", "why")
+    UNIT_FIELD_NUMBER: _ClassVar[int]
+    WHY_FIELD_NUMBER: _ClassVar[int]
+    unit: str
+    why: str
+    def __init__(self, unit: _Optional[str] = ..., why: _Optional[str] = ...) -> None: ...
+
 class HaltedRestart(_message.Message):
     __slots__ = ("unit", "why")
     UNIT_FIELD_NUMBER: _ClassVar[int]
@@ -760,7 +784,7 @@ class ReloadRequest(_message.Message):
     def __init__(self, restart_changed: _Optional[bool] = ..., retired_names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReloadReply(_message.Message):
-    __slots__ = ("changed_files", "new_units", "removed_units", "stale_units", "notes", "changed_down_units", "cached_blocks", "cached_blocks_why", "pool_before_bytes", "pool_after_bytes", "pool_pending", "dry_run", "failing_requests", "known_notes", "changed_settings", "key_changes", "other_engines", "halted_restarts", "not_serving", "lost_names")
+    __slots__ = ("changed_files", "new_units", "removed_units", "stale_units", "notes", "changed_down_units", "cached_blocks", "cached_blocks_why", "pool_before_bytes", "pool_after_bytes", "pool_pending", "dry_run", "failing_requests", "known_notes", "changed_settings", "key_changes", "other_engines", "halted_restarts", "not_serving", "lost_names", "deadlocked_restarts")
     CHANGED_FILES_FIELD_NUMBER: _ClassVar[int]
     NEW_UNITS_FIELD_NUMBER: _ClassVar[int]
     REMOVED_UNITS_FIELD_NUMBER: _ClassVar[int]
@@ -781,6 +805,7 @@ class ReloadReply(_message.Message):
     HALTED_RESTARTS_FIELD_NUMBER: _ClassVar[int]
     NOT_SERVING_FIELD_NUMBER: _ClassVar[int]
     LOST_NAMES_FIELD_NUMBER: _ClassVar[int]
+    DEADLOCKED_RESTARTS_FIELD_NUMBER: _ClassVar[int]
     changed_files: _containers.RepeatedScalarFieldContainer[str]
     new_units: _containers.RepeatedScalarFieldContainer[str]
     removed_units: _containers.RepeatedScalarFieldContainer[str]
@@ -801,7 +826,8 @@ class ReloadReply(_message.Message):
     halted_restarts: _containers.RepeatedScalarFieldContainer[str]
     not_serving: _containers.RepeatedScalarFieldContainer[str]
     lost_names: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, changed_files: _Optional[_Iterable[str]] = ..., new_units: _Optional[_Iterable[str]] = ..., removed_units: _Optional[_Iterable[str]] = ..., stale_units: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., changed_down_units: _Optional[_Iterable[str]] = ..., cached_blocks: _Optional[str] = ..., cached_blocks_why: _Optional[str] = ..., pool_before_bytes: _Optional[int] = ..., pool_after_bytes: _Optional[int] = ..., pool_pending: _Optional[bool] = ..., dry_run: _Optional[bool] = ..., failing_requests: _Optional[_Iterable[str]] = ..., known_notes: _Optional[_Iterable[str]] = ..., changed_settings: _Optional[_Iterable[_Union[ChangedSetting, _Mapping]]] = ..., key_changes: _Optional[_Iterable[str]] = ..., other_engines: _Optional[_Iterable[str]] = ..., halted_restarts: _Optional[_Iterable[str]] = ..., not_serving: _Optional[_Iterable[str]] = ..., lost_names: _Optional[_Iterable[str]] = ...) -> None: ...
+    deadlocked_restarts: _containers.RepeatedCompositeFieldContainer[WaitingRestart]
+    def __init__(self, changed_files: _Optional[_Iterable[str]] = ..., new_units: _Optional[_Iterable[str]] = ..., removed_units: _Optional[_Iterable[str]] = ..., stale_units: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., changed_down_units: _Optional[_Iterable[str]] = ..., cached_blocks: _Optional[str] = ..., cached_blocks_why: _Optional[str] = ..., pool_before_bytes: _Optional[int] = ..., pool_after_bytes: _Optional[int] = ..., pool_pending: _Optional[bool] = ..., dry_run: _Optional[bool] = ..., failing_requests: _Optional[_Iterable[str]] = ..., known_notes: _Optional[_Iterable[str]] = ..., changed_settings: _Optional[_Iterable[_Union[ChangedSetting, _Mapping]]] = ..., key_changes: _Optional[_Iterable[str]] = ..., other_engines: _Optional[_Iterable[str]] = ..., halted_restarts: _Optional[_Iterable[str]] = ..., not_serving: _Optional[_Iterable[str]] = ..., lost_names: _Optional[_Iterable[str]] = ..., deadlocked_restarts: _Optional[_Iterable[_Union[WaitingRestart, _Mapping]]] = ...) -> None: ...
 
 class ChangedSetting(_message.Message):
     __slots__ = ("key", "old", "new")
