@@ -63,6 +63,9 @@ class NodeState:
     pending_restarts: Collection[str] = ()
     awaits_turn: bool = False
     halted_restarts: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    waiting_restarts: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    units_with_new_settings: Collection[str] = ()  # of those with a failed start
+    edit_note: str = ""
     units_by_client_pid: Mapping[int, str] = dataclasses.field(default_factory=dict)
     saves_paused: bool = False
     planned: bool = True  # the first attempt to plan is over
@@ -98,6 +101,10 @@ def _status_unit_message(view: UnitView, state: NodeState) -> pb.Unit:
     unit.automatic_restarts = state.automatic_restarts.get(view.id, 0)
     unit.suspended = view.state is UnitState.STOPPED and view.id in state.suspended_units
     unit.blocked = view.id in state.blocked_units
+    advice = _advice_after_failure(view.id, state.units_with_new_settings) if view.start_error else ""
+    unit.failed_starts.CopyFrom(
+        pb.FailedStarts(count=view.failed_starts, error=_escape_invalid_utf8(view.start_error), advice=advice)
+    )
     unit.other_parts.extend(part_messages(state.other_parts.get(view.id, {})))
     return unit
 
@@ -290,6 +297,11 @@ def status_message(state: NodeState) -> pb.StatusReply:
         units=[_status_unit_message(view, state) for view in views],
         planning=expects_units and not views,
         halted_restarts=[pb.HaltedRestart(unit=unit, why=why) for unit, why in state.halted_restarts.items()],
+        waiting_restarts=[
+            pb.WaitingRestart(unit=unit, why=_escape_invalid_utf8(why))
+            for unit, why in state.waiting_restarts.items()
+        ],
+        edit_note=_escape_invalid_utf8(state.edit_note),
         pending_restarts=sorted(state.pending_restarts),
         awaits_turn=state.awaits_turn,
         clients=_client_messages(state.endpoint, views, state.units_by_client_pid),
@@ -400,9 +412,13 @@ def _advice_for_ended_unit(view: UnitView, down_by_change: Collection[str]) -> s
     has_ended = view.state in {UnitState.FAILED, UnitState.BACKOFF}
     if not has_ended or view.advised or "kvtierctl " in (view.reason or ""):
         return ""
-    if view.id in down_by_change:
+    return _advice_after_failure(view.id, down_by_change)
+
+
+def _advice_after_failure(unit: str, down_by_change: Collection[str]) -> str:
+    if unit in down_by_change:
         return "kvtierctl rollback takes back the change that it was started with"
-    return f"kvtierctl logs {view.id} shows its output"
+    return f"kvtierctl logs {unit} shows its output"
 
 
 def partial_stop_problems(views: Sequence[UnitView]) -> list[str]:

@@ -59,6 +59,7 @@ class StatusCollector:
     traffic: TrafficMonitor
     decisions: Callable[[], PolicyDecisions]
     is_blocked: Callable[[UnitView], bool]
+    has_new_settings: Callable[[str], bool] = lambda _: False
     started_unix_seconds: float = dataclasses.field(default_factory=unix_seconds)
 
     def read(self) -> NodeState:
@@ -93,6 +94,11 @@ class StatusCollector:
             pending_restarts={restart.unit for restart in node.restarts.requests if restart.is_pending},
             awaits_turn=node.restarts.is_awaiting_turn(),
             halted_restarts={restart.unit: restart.detail for restart in node.restarts.halted_requests()},
+            waiting_restarts={
+                r.unit: r.detail for r in node.restarts.requests if r.state == "waiting" and r.detail
+            },
+            units_with_new_settings={v.id for v in views if v.start_error and self.has_new_settings(v.id)},
+            edit_note=self.settings_watch.note,
             units_by_client_pid={pid: c.unit for c in self.pool.recovery.clients.values() for pid in c.pids},
             saves_paused=self.pool.saves_paused,
             planned=node.has_tried_planning,
@@ -137,13 +143,7 @@ def supervision_problems(node: Node, attempts: AttemptTracker) -> list[str]:
     views = node.supervisor.views()
     unsuspended = [view for view in views if not node.supervisor.is_suspended(view.id)]
     # Not for new weights or images: the advice is a rollback, which does not take them back.
-    down_by_change = {
-        view.id
-        for view in views
-        if view.pid is None
-        and not attempts.record.get_or_empty(view.id).runs_old
-        and attempts.has_new_settings(view.id)
-    }
+    down_by_change = {view.id for view in views if view.pid is None and attempts.has_new_settings(view.id)}
     return [*unit_problems(views, down_by_change), *partial_stop_problems(unsuspended)]
 
 

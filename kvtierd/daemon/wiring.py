@@ -60,7 +60,7 @@ from kvtierd.node.stores.identities import IdentityStore, UnprovenLoad
 from kvtierd.observe.observer import Observer
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.engine import EngineDriver
-from kvtierd.plan.model import UnitSpec
+from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.plan.units import META_ID
 from kvtierd.policy.actions import NodeActions
 from kvtierd.policy.controller import PolicyController
@@ -80,6 +80,7 @@ from kvtierd.rollout.attempts import AttemptTracker
 from kvtierd.rollout.client_verdicts import ClientVerdicts
 from kvtierd.rollout.compat import LegacyTurns
 from kvtierd.rollout.edited_options import EditedOptions
+from kvtierd.rollout.engine_moves import EngineMoves
 from kvtierd.rollout.good_settings import SettingsHistory
 from kvtierd.rollout.pending_changes import PendingChanges
 from kvtierd.rollout.renames import EngineRenames
@@ -143,6 +144,7 @@ class Wiring:
         self.attempts = AttemptTracker(node, identities, self._is_suspect)
         self.changes = PendingChanges(node, self.attempts, identities)
         self.renames = EngineRenames(node, self.attempts)
+        self.moves = EngineMoves(node, self.attempts)
         self.settings_recorder = SettingsRecorder(
             node, self.attempts.record, self._is_pool_up, self._bad_change_unix_seconds
         )
@@ -179,6 +181,7 @@ class Wiring:
             functools.partial(gateway_refusals, access.view) if access.checks_before_starts else None,
             self.entry,
             units_to_retry=self.attempts.units_to_retry,
+            preview_moves=self._preview_moves,
         )
         self.restart_record = RestartRecord(node, applier.queue_changed_restarts, self.edits.reverted_engines)
         self.storage = StorageWatch(node)
@@ -211,6 +214,7 @@ class Wiring:
             awaits_clients=self.verdicts.awaits_clients,
             over_budget=self._why_over_budget,
             other_reason=self._why_not_restart,
+            waiters=self.moves.find_waiters,
         )
         self.restarter = Restarter(node, pool, gateway, self.operations, self.scheduler)
 
@@ -229,6 +233,7 @@ class Wiring:
             traffic=traffic,
             decisions=policy.decisions,
             is_blocked=self.preconditions.is_blocked,
+            has_new_settings=self.attempts.has_new_settings,
         )
         cluster = ClusterVerbs(node, pool, mastership, self.switchover)
         self.logs = LogVerbs(node, cluster.events)
@@ -254,6 +259,7 @@ class Wiring:
             choice.backend,
             rng=access.rng,
             start_precondition=self._check_start,
+            why_occupied=self._why_occupied,
             stop_precondition=self._why_not_stop,
             choose=self._choose_spec,
             expected=self._predict_spec,
@@ -334,6 +340,10 @@ class Wiring:
         ):  # with a plan, the reply has it
             reply.notes.append(note)
         return reply
+
+    def _preview_moves(self, settings: Settings, plan: NodePlan) -> tuple[dict[str, str], list[str]]:
+        """Returns the deadlocks and the order of the engines that would move onto each other's ports or devices."""
+        return self.moves.preview(plan, self.renames.preview_successors(settings, plan))
 
     # -- the policy and the metrics
 
@@ -493,6 +503,10 @@ class Wiring:
         why = cards or self.multi_host.why_not_start(spec.id)
         return why or self.preconditions.check_start(spec, views) or self.ssd.request_check_before_start(spec)
 
+    def _why_occupied(self, spec: UnitSpec) -> str | None:
+        """Returns which other engines have the ports or devices of this start, or ``None``."""
+        return self.moves.why_not_start(spec)
+
     async def _choose_spec(self, spec: UnitSpec) -> UnitSpec:
         """Returns the specification to start, planned or last good, and records and publishes the start.
 
@@ -528,7 +542,7 @@ class Wiring:
                 await self.multi_host.wait_for_partners_to_end(spec.id)
 
     def _why_not_restart(self, restart: Restart) -> str | None:
-        """Returns why a failed safeguard, the engine's other parts or a joining rank defer a restart, or ``None``.
+        """Returns why a failed safeguard, the engine's new place, its other parts or a joining rank defer a restart.
 
         A failed safeguard defers no crashed or frozen unit. The first wait for a rank starts a time limit and adds an
         event.
@@ -538,7 +552,8 @@ class Wiring:
         is_planned_stop = view is not None and view.pid is not None and restart.requester != "watchdog"
         if is_planned_stop and (why := self.table.why_planned_stops_wait()):
             return why
-        return self.multi_host.why_not_restart(restart) or self.joins.defer_restart_if_joining(restart)
+        why = self.moves.why_not_restart(restart) or self.multi_host.why_not_restart(restart)
+        return why or self.joins.defer_restart_if_joining(restart)
 
     def _why_not_stop(self, unit_id: str) -> str | None:
         """Returns why the gateway or the engine's other parts defer the unit's stop, or ``None``.

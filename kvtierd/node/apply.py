@@ -67,6 +67,7 @@ HALT_CHECK_SECONDS = 10.0
 EDITED = "edited"  # stands in for the digest of an engine whose ``config`` file has changed
 
 WhyHalted = Callable[[Settings, NodePlan, list[str]], Awaitable[dict[str, str]]]
+PreviewMoves = Callable[[Settings, NodePlan], tuple[dict[str, str], list[str]]]
 ChangeRefusals = Callable[[Settings, Inventory, NodePlan, NodePlan | None], Awaitable[list[Refusal]]]
 
 
@@ -101,6 +102,7 @@ class SettingsApplier:
         change_refusals: Returns what doctor has against a plan that is to replace another.
         units_to_retry: Returns the units that have failed with what they never served with.
         entry: Checks a change of ``[cluster]``, and keeps it out of the plan while the daemon has the old values.
+        preview_moves: Returns why engines that trade ports or devices would be deadlocked, by unit, and notes on order.
 
     Attributes:
         seen_dies: How many NPUs the last attempt found; ``None`` before the first, and in emulation.
@@ -118,8 +120,10 @@ class SettingsApplier:
         change_refusals: ChangeRefusals | None = None,
         entry: ClusterEntry | None = None,
         units_to_retry: Callable[[], Collection[str]] = tuple,
+        preview_moves: PreviewMoves = lambda *_: ({}, []),
     ) -> None:
         self._units_to_retry = units_to_retry
+        self._preview_moves = preview_moves
         self._names_lost = names_lost
         self._change_refusals = change_refusals
         self._entry = entry or ClusterEntry(node)
@@ -664,6 +668,11 @@ class SettingsApplier:
             retried=new.retried,
         )
         reply.notes.extend(f"the config file of {unit} has been edited since its start" for unit in edited)
+        deadlocks, order_notes = self._preview_moves(new.settings, new.plan)
+        reply.deadlocked_restarts.extend(
+            pb.WaitingRestart(unit=unit, why=why) for unit, why in deadlocks.items()
+        )
+        reply.notes.extend(order_notes)
         reply.lost_names.extend(self._names_lost(new.plan, new.revision.served_names))
         reply.notes.extend(filter(None, [self.node.membership.describe_pending_change(new.settings)]))
         return reply

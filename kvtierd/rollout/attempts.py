@@ -157,13 +157,13 @@ class AttemptTracker:
         return all((failure.node, failure.unit) == (self._node.name, unit) for failure in failures)
 
     def has_new_settings(self, unit: str) -> bool:
-        """Returns whether the unit's planned settings differ from those with which it last served.
+        """Returns whether the unit is started with other settings than those with which it last served.
 
-        Weights and image do not count. False for a unit that has never served.
+        Weights and image do not count. False for a unit that has never served or runs its old revision.
         """
         record = self.record.get_or_empty(unit)
         planned = self.planned_revision(unit)
-        if record.good is None or planned is None:
+        if record.good is None or planned is None or record.runs_old:
             return False
         return record.change_to(planned.model_copy(update={"contents": record.good.contents})) is not None
 

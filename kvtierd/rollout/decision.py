@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple, Protocol
 
 from kvtierd.base.wording import state_sentence, unit_name
@@ -104,7 +104,8 @@ class NodeConditions:
     Attributes:
         requests, unproven: See ``RestartQueue``.
         over_budget: Returns why the budgets allow no such restart, or "".
-        other_reason: Returns why other parts of the engine, a joining rank or a failed safeguard defer a restart.
+        other_reason: Returns why the engine's other parts or new place, a joining rank or a safeguard defer a restart.
+        waiters: Returns the engines that wait for a unit to release its ports or devices.
         earlier_releases: Returns what a restart must wait for among nodes before 0.5.0, if it has the turn.
     """
 
@@ -115,6 +116,7 @@ class NodeConditions:
     paused: bool = False
     over_budget: Callable[[Restart], str] = lambda _: ""
     other_reason: Callable[[Restart], str | None] = lambda _: None
+    waiters: Callable[[str], Collection[str]] = lambda _: ()
     earlier_releases: Callable[[Restart], str | None] = lambda _: None
 
 
@@ -178,7 +180,7 @@ def next_step(restart: Restart, rollout: RolloutInputs | None, node: NodeConditi
 
 
 def why_start_keeps_revision(
-    rollout: RolloutInputs, *, is_forced: bool, is_asked_for: bool, has_crashed: bool
+    rollout: RolloutInputs, *, is_forced: bool, is_asked_for: bool, has_crashed: bool, why_no_place: str = ""
 ) -> str:
     """Returns why a unit that is down starts with its last good revision; "" if it gets the planned one.
 
@@ -186,6 +188,7 @@ def why_start_keeps_revision(
         is_forced: A request ignores a halt.
         is_asked_for: A request would bring the change later.
         has_crashed: It is down neither by a reboot nor by an operator's stop.
+        why_no_place: Which other engines occupy the planned ports or devices.
     """
     change = rollout.change
     stage = _own_attempt_stage(rollout)
@@ -195,6 +198,9 @@ def why_start_keeps_revision(
         return why
     if stage in turn.SAME_REVISION_STAGES and change.values:
         return "its restart was not for a change"
+    has_choice = rollout.record.tried_change is None and not rollout.other_parts.may_take_change
+    if why_no_place and has_crashed and has_choice:
+        return why_no_place
     if stage == Stage.TRYING or rollout.record.tried_change is not None:
         return ""
     if rollout.other_parts is OtherParts.HEAD_RUNS_OLD:
@@ -375,7 +381,7 @@ def _why_unit_is_needed(restart: Restart, node: NodeConditions) -> str:
         return why
     if restart.heals:
         return ""  # its answers may be wrong, and the turn leaves half of the engines
-    if unit.serving and (why := _why_last_of_group(restart, node.units)):
+    if unit.serving and (why := _why_last_of_group(restart, node.units, node.waiters)):
         return why
     return _why_gateway_needs_unit(unit, node)
 
@@ -409,10 +415,11 @@ def others_in_group(unit: str, units: Units) -> dict[str, UnitView]:
     return {name: other for name, other in units.items() if group and other.group == group and name != unit}
 
 
-def _why_last_of_group(restart: Restart, units: Units) -> str:
+def _why_last_of_group(restart: Restart, units: Units, waiters: Callable[[str], Collection[str]]) -> str:
     """Returns a reason to wait if no other engine of the group serves and one is awaited, else "".
 
     Only an automatic restart awaits a stopped engine, and an operator's restart does not await a failed engine.
+    An engine that needs this one's ports or devices is treated like a stopped one: the two would wait for each other.
     """
     not_awaited: set[UnitState] = set()  # recovery and the policy leave no group without an engine
     if not restart.is_automatic:
@@ -420,7 +427,12 @@ def _why_last_of_group(restart: Restart, units: Units) -> str:
     if restart.requester == "operator":
         not_awaited.add(UnitState.FAILED)
     others = others_in_group(restart.unit, units).values()
-    awaited = [state_sentence(other.id, other.state) for other in others if other.state not in not_awaited]
+    displaced = waiters(restart.unit) if others and not restart.is_automatic else ()
+    awaited = [
+        state_sentence(other.id, other.state)
+        for other in others
+        if other.state not in not_awaited and other.id not in displaced
+    ]
     if not awaited or any(other.serving for other in others):
         return ""
     return f"it is the last ready engine of group {units[restart.unit].group} ({', '.join(awaited)})"

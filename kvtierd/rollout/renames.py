@@ -11,6 +11,7 @@ from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.rollout.attempts import AttemptTracker, is_single_engine_node
 from kvtierd.rollout.revision import Revision, planned_revision
 from kvtierd.rollout.successors import pair_renamed
+from kvtierd.settings import Settings
 from kvtierd.units.unit_state import UnitState
 
 
@@ -45,6 +46,11 @@ class EngineRenames:
         old_units = [spec for spec in self._old_units.values() if spec.id not in ids]
         return [*(spec for spec in planned if spec.id not in waiting), *old_units]
 
+    def preview_successors(self, settings: Settings, plan: NodePlan) -> dict[str, str]:
+        """Returns the successor of each engine that would await its rename under a plan that is not in force."""
+        removed = self._removed_engines({spec.id for spec in plan.units})
+        return self._find_successors(removed, plan, settings) if removed else {}
+
     def _extend_plan(self, plan: NodePlan) -> NodePlan:
         """Updates ``node.successors``, and returns the plan with the engines that await their rename.
 
@@ -57,7 +63,9 @@ class EngineRenames:
         self._skip_unstarted_successors(applied_ids, plan)
         removed = self._removed_engines(applied_ids)
         node.successors = (
-            self._find_successors(removed, plan) if removed and not is_single_engine_node(node) else {}
+            self._find_successors(removed, plan, node.settings)
+            if removed and not is_single_engine_node(node)
+            else {}
         )
         old_units = {unit: removed[unit].spec for unit in node.successors}
         if old_units == included:
@@ -81,7 +89,7 @@ class EngineRenames:
             successor = (
                 first_name
                 if first_name in planned
-                else self._find_successors({first_name: good}, plan).get(first_name)
+                else self._find_successors({first_name: good}, plan, self._node.settings).get(first_name)
             )
             if successor is not None:
                 self._record.record_rename(unit, successor)
@@ -102,7 +110,9 @@ class EngineRenames:
                 removed[unit] = revision
         return removed
 
-    def _find_successors(self, removed: Mapping[str, Revision], plan: NodePlan) -> dict[str, str]:
+    def _find_successors(
+        self, removed: Mapping[str, Revision], plan: NodePlan, settings: Settings
+    ) -> dict[str, str]:
         """Returns the successor of each removed engine that can run on beside the rest of the plan.
 
         Returns none if a running pool member does not fit the plan, or the engines' pool memory shrinks.
@@ -112,7 +122,7 @@ class EngineRenames:
         if node.incompatible_members(plan) or self._does_memory_shrink(plan):
             return {}
         new_specs = [spec for spec in plan.units if spec.kind == "engine" and self._is_new(spec.id)]
-        return pair_renamed(removed, [planned_revision(spec, plan, node.settings) for spec in new_specs])
+        return pair_renamed(removed, [planned_revision(spec, plan, settings) for spec in new_specs])
 
     def _does_memory_shrink(self, plan: NodePlan) -> bool:
         """Returns whether engines provide the pool's memory, and a running one has more than any will get."""

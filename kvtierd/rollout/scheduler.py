@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import collections
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
@@ -42,7 +42,7 @@ class RestartScheduler:
     Args:
         is_connected: Returns whether a unit's instance is known to be registered with the MetaService.
         awaits_clients: Returns whether a unit's clients have yet to show if its change is good.
-        over_budget, other_reason: See ``decision.NodeConditions``.
+        over_budget, other_reason, waiters: See ``decision.NodeConditions``.
     """
 
     def __init__(
@@ -57,6 +57,7 @@ class RestartScheduler:
         awaits_clients: Callable[[str], bool] = lambda _: False,
         over_budget: Callable[[Restart], str] = lambda _: "",
         other_reason: Callable[[Restart], str | None] = lambda _: None,
+        waiters: Callable[[str], Collection[str]] = lambda _: (),
     ) -> None:
         self._node = node
         self._attempts = attempts
@@ -67,6 +68,7 @@ class RestartScheduler:
         self._awaits_clients = awaits_clients
         self._over_budget = over_budget
         self._other_reason = other_reason
+        self._waiters = waiters
         self._ask_jobs: dict[str, Job] = collections.defaultdict(lambda: Job("ask for the turn to restart"))
         self._ask_at_seconds: dict[str, float] = {}
         self._poll_job = Job("ask the peers for their restarts")
@@ -156,6 +158,7 @@ class RestartScheduler:
             paused=node.paused is not None,
             over_budget=self._over_budget,
             other_reason=self._other_reason,
+            waiters=self._waiters,
             earlier_releases=self._earlier_releases.why_wait,
         )
 

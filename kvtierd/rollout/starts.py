@@ -21,6 +21,7 @@ from kvtierd.rollout.decision import (
     why_start_keeps_revision,
 )
 from kvtierd.rollout.edits import settings_id
+from kvtierd.rollout.engine_moves import EngineMoves
 from kvtierd.rollout.old_start import OldStart, redirect_key_plan
 from kvtierd.rollout.revision import Change, Revision
 from kvtierd.rollout.revision_reader import prepare_old_start, with_contents
@@ -44,6 +45,7 @@ class RevisionSelector:
         self._attempts = attempts
         self._identities = identities
         self._edits = edits
+        self._moves = EngineMoves(node, attempts)
         self._old_starts: dict[str, OldStart] = {}
         # By unit, why its last start could not have the old revision.
         self._fallback_errors: dict[str, str] = {}
@@ -215,11 +217,13 @@ class RevisionSelector:
     def _why_keep_revision(self, rollout: RolloutInputs) -> str:
         """Returns why the unit starts with its last good revision; "" if it gets the planned revision."""
         unit = rollout.unit
+        planned = self._attempts.planned_revision(unit)
         return why_start_keeps_revision(
             rollout,
             is_forced=any(restart.ignores_halt for restart in self._pending_restarts_of(unit)),
             is_asked_for=self._is_change_asked_for(unit),
             has_crashed=self._has_crashed(unit),
+            why_no_place=self._moves.describe_occupants(planned.spec) if planned else "",
         )
 
     def _ask_for_change(self, unit: str) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Mapping, Sequence
 
-from kvtierd.plan.model import UnitSpec
+from kvtierd.rollout.moves import ports_and_devices
 from kvtierd.rollout.revision import Revision
 
 _WEIGHTS_KEYS = (".engine.model", ".engine.weights_id", ".engine.image")
@@ -19,23 +19,21 @@ def pair_renamed(removed: Mapping[str, Revision], new: Sequence[Revision]) -> di
     candidates = [
         (old, other) for old, other in itertools.product(removed.values(), new) if _can_replace(other, old)
     ]
-    candidates.sort(
-        key=lambda pair: -len(_ports_and_devices(pair[0].spec) & _ports_and_devices(pair[1].spec))
-    )
+    candidates.sort(key=lambda pair: -len(ports_and_devices(pair[0].spec) & ports_and_devices(pair[1].spec)))
     successors: dict[str, Revision] = {}
     for old, successor in candidates:
         if old.spec.id not in successors and successor not in successors.values():
             successors[old.spec.id] = successor
 
     # What each new engine needs beyond what its predecessor frees. It would wait for the holder, and that for it.
-    needed = {revision.spec.id: _ports_and_devices(revision.spec) for revision in new}
+    needed = {revision.spec.id: ports_and_devices(revision.spec) for revision in new}
     for unit, successor in successors.items():
-        needed[successor.spec.id] -= _ports_and_devices(removed[unit].spec)
-    needed_by_any = set().union(*needed.values())
+        needed[successor.spec.id] -= ports_and_devices(removed[unit].spec)
+    needed_by_any = frozenset().union(*needed.values())
     return {
         unit: successor.spec.id
         for unit, successor in successors.items()
-        if needed_by_any.isdisjoint(_ports_and_devices(removed[unit].spec))
+        if needed_by_any.isdisjoint(ports_and_devices(removed[unit].spec))
     }
 
 
@@ -46,7 +44,3 @@ def _can_replace(new: Revision, old: Revision) -> bool:
     # Prefill and decode engines hand each other KV, so they must get other weights together.
     has_same_weights = all(old.values.get(key) == new.values.get(key) for key in _WEIGHTS_KEYS)
     return old.role == "both" or has_same_weights
-
-
-def _ports_and_devices(spec: UnitSpec) -> set[tuple[str, int]]:
-    return {("port", port) for port in spec.ports} | {("device", device) for device in spec.devices}

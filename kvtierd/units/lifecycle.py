@@ -205,7 +205,7 @@ class _LifecyclePass:
     def become_ready(self) -> Transition:
         """Ends the start, enters READY with an event, and goes on with ``handle_ready``."""
         took_seconds = self.sample.now - self.status.run_since
-        self.update_status(in_start=False)
+        self.update_status(in_start=False, start_error="")
         self.enter_state(UnitState.READY, "")
         self.emit("ready", f"ready after {format_duration(took_seconds)}")
         return self.handle_ready()
@@ -401,13 +401,20 @@ class _LifecyclePass:
         self.update_status(
             failures=failures, after_failure=True, next_try_at=None, cause=None, saw_fatal_sign=False
         )
+        started_for = self.sample.started_for or self.run_spec.digest
+        if self.status.in_start or self.status.state is UnitState.STARTING:
+            self.update_status(
+                failed_starts=self.status.failed_starts + 1,
+                start_error=reason,
+                start_error_digest=started_for,
+            )
         if self.sample.desired == "stop":
             self.emit("exited", reason, "warning")
         elif fatal or failures > policy.limit:
             verdict = "trying again cannot help" if fatal else f"gave up after {failures} failures in a row"
             # UnitView.advised relies on this advice being in the reason of every failed unit.
             reason = f"{reason}; {verdict}: {failure_advice(self.spec, reason, hint)}"
-            self.update_status(failed_digest=self.sample.started_for or self.run_spec.digest)
+            self.update_status(failed_digest=started_for)
             self.enter_state(UnitState.FAILED, reason)
             self.emit("failed", reason, "error")
         else:
@@ -418,7 +425,7 @@ class _LifecyclePass:
 
     def stay_stopped(self) -> Transition:
         """Enters STOPPED, clears the failure count and the backoff, and returns a transition without action."""
-        self.update_status(next_try_at=None, failures=0, after_failure=False, cause=None)
+        self.update_status(next_try_at=None, failures=0, after_failure=False, cause=None, start_error="")
         self.enter_state(
             UnitState.STOPPED, self.status.reason if self.status.state is UnitState.STOPPED else ""
         )

@@ -54,6 +54,7 @@ class Supervisor:
         clock: Monotonic seconds.
         rng: Spreads restart delays.
         start_precondition: Returns why a unit may not start yet, or ``None``.
+        why_occupied: Returns which other units have the ports or devices of a start, or ``None``. It is asked first.
         extra_checks: Further readiness and liveness checks by kind of unit: ``None`` if healthy, else the reason.
         on_event: Called with each event; must not block.
         state_dir: Where the operator's stops and the specifications of started units are kept; ``None``: nowhere.
@@ -74,6 +75,7 @@ class Supervisor:
         clock: Callable[[], float] = monotonic_seconds,
         rng: random.Random | None = None,
         start_precondition: StartPrecondition = why_not_dependencies_ready,
+        why_occupied: Callable[[UnitSpec], str | None] = lambda _spec: None,
         extra_checks: Mapping[UnitKind, ExtraCheck] | None = None,
         stop_precondition: Callable[[str], str | None] = lambda _unit_id: None,
         choose: Callable[[UnitSpec], Awaitable[UnitSpec]] | None = None,
@@ -91,6 +93,7 @@ class Supervisor:
         self._wall_clock = wall_clock
         self._rng = rng or random.Random()
         self._start_precondition = start_precondition
+        self._why_occupied = why_occupied
         self._expected_spec = expected
         self._stop_precondition = stop_precondition
         self._logs_client_text = logs_client_text
@@ -466,8 +469,13 @@ class Supervisor:
                     fatal_sign = text
 
         start_blocker = None
+        port_conflict = managed.port_conflict
         if desired_run and not managed.running:
-            start_blocker = self._why_not_start(self._expected_spec(spec))
+            expected = self._expected_spec(spec)
+            if start_blocker := self._why_occupied(expected):
+                port_conflict = None  # which would count as a failure that needs an operator
+            else:
+                start_blocker = self._why_not_start(expected)
         stop_blocker = None
         if not desired_run or managed.status.cause is StopCause.WANTED:
             stop_blocker = self._stop_precondition(spec.id) or self._why_not_stop(spec.id)
@@ -480,7 +488,7 @@ class Supervisor:
             probe=probe,
             busy=managed.busy,
             start_blocker=start_blocker,
-            port_conflict=managed.port_conflict,
+            port_conflict=port_conflict,
             spec_digest=managed.spec_digest,
             started_for=managed.started_for,
             run_spec=managed.spec_to_probe(),

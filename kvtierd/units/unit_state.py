@@ -157,6 +157,9 @@ class UnitStatus:
         stop_issued: The stop has been handed out (it may first wait for others).
         retry_stop_at: When a stop that failed is tried again, with SIGKILL.
         failed_digest: The specification that failed; a different one is tried again.
+        failed_starts: How many starts have failed in all.
+        start_error: Why the last one failed, until the unit is ready or stopped.
+        start_error_digest: The planned specification at that start.
         last_exit: How the last run ended.
     """
 
@@ -184,6 +187,9 @@ class UnitStatus:
     stop_issued: bool = False
     retry_stop_at: float | None = None
     failed_digest: str | None = None
+    failed_starts: int = 0
+    start_error: str = ""
+    start_error_digest: str = ""
     last_exit: ProcessExit | None = None
 
 

@@ -20,6 +20,7 @@ class UnitView:
     ``serving``: it is ready, or degraded by something that does not keep it from answering.
     ``automatic_restarts``: those of ``restarts`` that no operator asked for.
     ``advised``: it has failed, and ``reason`` ends with the advice on how to start it again.
+    ``start_error``: why the last of ``failed_starts`` failed, if that had the planned settings and none has succeeded since.
     """
 
     id: str
@@ -40,6 +41,8 @@ class UnitView:
     group: str | None = None
     automatic_restarts: int = 0
     advised: bool = False
+    failed_starts: int = 0
+    start_error: str = ""
 
     @property
     def ready(self) -> bool:

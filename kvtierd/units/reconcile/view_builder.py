@@ -60,6 +60,7 @@ class ViewBuilder:
         waits_for_port = managed.port_conflict is not None and managed.port_conflict in status.reason
         # The lifecycle ends the reason of every failed unit with advice, but a problem may replace that reason.
         advised = status.state is UnitState.FAILED and self._overriding_problem(managed) is None
+        has_start_error = bool(status.start_error) and managed.spec.accepts(status.start_error_digest)
         return UnitView(
             id=managed.spec.id,
             kind=managed.spec.kind,
@@ -79,6 +80,8 @@ class ViewBuilder:
             serving=healthy and not restarting and not has_outage,
             port_held=status.state is UnitState.PLANNED and waits_for_port,
             advised=advised,
+            failed_starts=status.failed_starts,
+            start_error=status.start_error if has_start_error else "",
         )
 
     def _overriding_problem(self, managed: ManagedUnit) -> str | None:

@@ -205,6 +205,42 @@ async def test_every_stop_waits_for_its_drain_but_a_kill_does_not(make_world, ho
     assert [call for call, _ in world.backend.calls[:4]] == ["start", "kill", "stop", "end drain"]
 
 
+async def test_a_failed_start_is_shown_during_the_next_one_and_only_for_the_planned_settings(world):
+    unready = Readiness(probes=(LogProbe(contains="up"),), deadline_seconds=30)
+    world.plan = [spec(readiness=unready)]
+    await world.steps()
+    world.backend.end(spec().id, 7)
+    await world.steps()
+    await world.steps(after=2)
+    assert (world.view().state, world.view().failed_starts) == (UnitState.STARTING, 1)
+    assert "7" in world.view().start_error
+    world.plan = [spec(readiness=unready, argv=("corrected",))]
+    await world.steps()
+    assert (world.view().failed_starts, world.view().start_error) == (1, "")
+
+
+async def test_a_crash_of_a_ready_unit_is_no_failed_start(world):
+    world.plan = [spec()]
+    await world.steps()
+    assert world.view().ready
+    world.backend.end(spec().id)
+    await world.steps()
+    assert (world.view().state, world.view().failed_starts) == (UnitState.BACKOFF, 0)
+
+
+@pytest.mark.parametrize("why_occupied", [None, "it needs a port of b"])
+async def test_a_port_that_another_unit_is_known_to_occupy_needs_no_operator(
+    make_world, monkeypatch, why_occupied
+):
+    monkeypatch.setattr(
+        "kvtierd.units.ownership.ports.PortOwnerCheck.find_conflict", lambda *_, **__: "taken"
+    )
+    world = make_world(why_occupied=lambda _: why_occupied)
+    world.plan = [spec(ports=(1,))]
+    await world.steps()
+    assert (world.view().state, world.view().port_held) == (UnitState.PLANNED, not why_occupied)
+
+
 async def test_a_running_engine_does_not_learn_to_recompute_from_a_later_plan(world):
     for on_failed_load in ("ignores", "recomputes"):
         world.plan = [spec(on_failed_load=on_failed_load)]
