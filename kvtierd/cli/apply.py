@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -12,12 +11,13 @@ import typer
 
 from kvtierd.base.deadline import WaitLimit
 from kvtierd.base.sanitize import sanitize
-from kvtierd.cli.apply_text import cost_lines, dry_run_lines, outcome_lines
+from kvtierd.cli.apply_text import cost_lines, dry_run_lines, held_back_units, outcome_lines
 from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
     SocketOption,
     connect,
+    is_interactive,
     print_json,
     print_text,
     warn,
@@ -93,13 +93,15 @@ def apply(
     engine, unless --yes or --json is given; exit 1 when the answer is no.
 
     With --wait it measures the traffic, applies, waits for the units and compares failed requests, TTFT and hit rate with
-    before. Losing a name in use is "bad" without --retire. Exit 1 when the verdict is "bad" or "unproven"; the new
+    before. A failed start is "bad", and so is losing a name in use without --retire. A change that has not been tried
+    within the time is "unproven". Exit 1 when the verdict is "bad" or "unproven"; the new
     settings stay in force, unless --rollback takes bad ones back. --rollback takes back only this command's change, and
     nothing once other settings were applied.
 
     JSON: changed_files, new_units, removed_units, stale_units (restarted now), changed_down_units, cached_blocks ("kept",
     "partly_lost", "lost"), cached_blocks_why, pool_before_bytes, pool_after_bytes, failing_requests,
-    changed_settings [{key, old, new}], key_changes, other_engines, halted_restarts, not_serving, lost_names, notes,
+    changed_settings [{key, old, new}], key_changes, other_engines, halted_restarts,
+    deadlocked_restarts [{unit, why}], not_serving, lost_names, notes,
     known_notes (those that the earlier plan had too), dry_run. With --wait also
     verdict ("good", "bad", "unproven", "ready", "unchanged"), why, checks [{name, result, detail, before, after, limit}],
     thresholds. After a rollback also rollback: what rollback --wait prints, or {error}.
@@ -112,7 +114,7 @@ def apply(
         retired_names = list(retire or ())
         if not dry_run and not as_json:
             announced_lines = _print_cost_and_confirm(
-                client, retired_names, may_ask=not yes and _is_interactive()
+                client, retired_names, may_ask=not yes and is_interactive()
             )
         if wait:
             from kvtierd.cli.rollout.verdict import Thresholds
@@ -166,7 +168,7 @@ def apply(
         print_text(*dry_run_lines(reply))
     else:
         _print_applied(reply, announced_lines)
-        has_restarts = len(reply.stale_units) > len(reply.halted_restarts)
+        has_restarts = not held_back_units(reply).issuperset(reply.stale_units)
         if has_restarts or reply.new_units or reply.removed_units:
             print_text(
                 "this is still under way: kvtierctl status shows how far it is; apply --wait waits for it"
@@ -189,7 +191,7 @@ def reload(
     """
     with connect(settings, socket, needs_settings=True) as client:
         retired_names = list(retire or ())
-        if not yes and not as_json and _is_interactive():
+        if not yes and not as_json and is_interactive():
             _confirm_lost_names(_try_preview(client), retired_names)
         set_interrupt_notice(
             "kvtierd goes on reloading the settings", "kvtierctl reload says what is left to do"
@@ -270,7 +272,7 @@ def rollback(
             else:
                 print_text("dry run: nothing was changed")
             return
-        may_ask = not yes and not as_json and _is_interactive()
+        may_ask = not yes and not as_json and is_interactive()
         if may_ask and way_back.confirmation_prompt and not typer.confirm(way_back.confirmation_prompt):
             raise KvtierError("not rolled back: nothing was changed", code="rollback.declined")
         wait_limit = _wait_limit(context, timeout) if wait else None
@@ -524,10 +526,6 @@ def _describe_rollback_result(verdict: str, settings_id: int) -> str:
 def _print_applied(reply: pb.ReloadReply, announced_lines: list[str]) -> None:
     """Prints what apply has done, without repeating the settings, reasons and notes in ``announced_lines``."""
     print_text(*outcome_lines(reply, "unit restarting", announced_lines))
-
-
-def _is_interactive() -> bool:
-    return sys.stdin is not None and sys.stdin.isatty() and sys.stdout.isatty()
 
 
 def _print_cost_and_confirm(client: ControlClient, retired_names: list[str], *, may_ask: bool) -> list[str]:

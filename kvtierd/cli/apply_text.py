@@ -36,7 +36,7 @@ def cost_lines(reply: pb.ReloadReply) -> list[str]:
     }
     if not (any(units.values()) or reply.changed_files or reply.changed_settings or reply.pool_pending):
         return []
-    rows: dict[str, Sequence[str]] = {"restarts": ["no unit"], "held back": reply.halted_restarts}
+    rows: dict[str, Sequence[str]] = {"restarts": ["no unit"], "held back": _held_back_sentences(reply)}
     rows |= {label: [", ".join(ids)] for label, ids in units.items() if ids}
     rows["files to write"] = [str(len(reply.changed_files))]
     if reply.pool_before_bytes != reply.pool_after_bytes:
@@ -76,9 +76,9 @@ def outcome_lines(
     lines += [f"file written     {path}" for path in reply.changed_files]
     lines += [f"unit added       {unit}" for unit in reply.new_units]
     lines += [f"unit removed     {unit}" for unit in reply.removed_units]
-    halted_units = set(map(_parse_halted_unit_id, reply.halted_restarts))
+    halted_units = held_back_units(reply)
     lines += [f"{stale_label:<17}{unit}" for unit in reply.stale_units if unit not in halted_units]
-    for sentence in reply.halted_restarts:
+    for sentence in _held_back_sentences(reply):
         is_announced = any(line.endswith(sentence) for line in announced_lines)
         lines.append(f"held back        {_parse_halted_unit_id(sentence) if is_announced else sentence}")
     lines += [
@@ -105,6 +105,15 @@ def outcome_lines(
     ]
 
 
+def held_back_units(reply: pb.ReloadReply) -> set[str]:
+    """Returns the units whose restart is halted or deadlocked."""
+    return set(map(_parse_halted_unit_id, _held_back_sentences(reply)))
+
+
+def _held_back_sentences(reply: pb.ReloadReply) -> list[str]:
+    return [*reply.halted_restarts, *(f"{each.unit}: {each.why}" for each in reply.deadlocked_restarts)]
+
+
 def _parse_halted_unit_id(sentence: str) -> str:
     return sentence.partition(": ")[0]
 
@@ -120,6 +129,8 @@ def _describe_request_risk(reply: pb.ReloadReply) -> str:
     """Returns "POSSIBLE" with a reason, or "none", for a change by which no request has to fail."""
     if reply.halted_restarts:
         return "POSSIBLE if the restart is forced: a change has already failed on another engine"
+    if reply.deadlocked_restarts:
+        return "POSSIBLE: engines that trade places must be down at the same time"
     if reply.other_engines:
         return "POSSIBLE: fewer engines than usual take over"
     return "none"

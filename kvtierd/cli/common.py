@@ -142,6 +142,11 @@ def connect(settings: Path | None, socket: Path | None, *, needs_settings: bool 
     return ControlClient(socket_path(settings, socket, needs_settings=needs_settings))
 
 
+def is_interactive() -> bool:
+    """Returns whether a question can be asked on a terminal."""
+    return sys.stdin is not None and sys.stdin.isatty() and sys.stdout.isatty()
+
+
 def piped_width(*, stderr: bool = False) -> int | None:
     """Returns a width at which nothing wraps, for a pipe or file; ``None`` for a terminal or with ``COLUMNS``."""
     is_terminal = os.isatty(2 if stderr else 1)

@@ -1,4 +1,12 @@
-"""Recognises what a daemon up to 0.3.0 says only in words, and later ones in a field."""
+"""Recognises what an older daemon says only in words or figures, and later ones in a field."""
+
+
+def keeps_failing(state: str, starts: int) -> bool:
+    """Returns whether a unit of a daemon up to 0.5.0, which counts no failed starts, has surely had one.
+
+    The first of the ``starts`` since a change may still have had the old settings.
+    """
+    return state == "backoff" and starts > 1
 
 
 def says_switchover_failed(note: str) -> bool:

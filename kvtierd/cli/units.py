@@ -16,10 +16,12 @@ from kvtierd.cli.common import (
     SocketOption,
     connect,
     final_warnings,
+    is_interactive,
     is_wait_bare,
     print_json,
     print_quoted,
     print_text,
+    warn,
 )
 from kvtierd.cli.completion import EngineArgument, UnitArgument, unit_names
 from kvtierd.cli.interruption import set_interrupt_notice
@@ -92,35 +94,41 @@ def restart(
         bool, typer.Option("--ignore-halt", help="Bring the unit's change even if that has failed before.")
     ] = False,
     force: Annotated[bool, typer.Option("--force", help="Both --now and --ignore-halt.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Restart units in the order given. An engine waits until no other of its model and role restarts.
 
-    If a unit is not ready within --wait, the remaining ones are not restarted.
+    It says what a restart waits for. If a unit is not ready within --wait, the remaining ones are not restarted.
+
+    A restart does not read the settings files; apply does. If they were edited, it says so first. On a terminal it then
+    asks, unless --yes or --json is given; exit 1 when the answer is no.
 
     JSON: as start.
     """
+    from kvtierd.cli.restart_progress import show_restart_progress
+
     # A daemon before 0.5.0 knows only ``force``.
     options = {"now": now, "ignore_halt": ignore_halt, "force": force or (now and ignore_halt)}
     follows_starts = is_wait_bare(context)
-    if not more:
-        _control_unit(
-            "restart", unit, settings, socket, wait, as_json, follows_starts=follows_starts, **options
-        )
-        return
     units = []
     with connect(settings, socket) as client:
-        remaining = _resolve_unit_ids(client, [unit, *more], wait)
+        status = _wait_for_first_plan(client, wait)
+        remaining = _resolve_unit_ids(client, [unit, *more], wait) if more else [unit]
+        _confirm_without_edit(status.edit_note, may_ask=not yes and not as_json and is_interactive())
         try:
             while remaining:
                 # Taken off before the call, so that the warning below names only units that were never tried.
                 unit_id = remaining.pop(0)
                 _set_restart_interrupt_notice(unit_id, remaining, options)
-                reply = client.control_unit(
-                    unit_id, "ACTION_RESTART", wait, follows_starts=follows_starts, **options
-                )
+                with show_restart_progress(client, unit_id, quiet=as_json or wait == 0):
+                    reply = client.control_unit(
+                        unit_id, "ACTION_RESTART", wait, follows_starts=follows_starts, **options
+                    )
                 units.append(reply.unit)
-                final_warnings.update(filter(None, [reply.note]))
+                # The daemon's note begins with the edit, which has been named already.
+                note = reply.note.removeprefix(status.edit_note).removeprefix("; ")
+                final_warnings.update(filter(None, [note]))
                 if wait > 0 and units[-1].state != "ready":
                     break
         except KeyboardInterrupt:
@@ -130,10 +138,13 @@ def restart(
             if remaining:
                 final_warnings.add(f"not restarted: {', '.join(remaining)}")
         wanted = {"ready"}
-        if all(restarted.state == "ready" for restarted in units):
+        if more and all(restarted.state == "ready" for restarted in units):
             units = _refetch_units(client, units)
             wanted.add("degraded")  # a later restart, as of the MetaService, can cause that for a moment
-    _print_and_check_units(units, as_json, wanted=wanted if wait > 0 else set())
+    if wait == 0 and not as_json:
+        _print_queued_restarts(units, status)
+    else:
+        _print_and_check_units(units, as_json, wanted=wanted if wait > 0 else set(), as_list=bool(more))
 
 
 def stop(
@@ -218,6 +229,29 @@ def _require_either_unit_or_all(unit: str, *, all_units: bool) -> None:
         )
     if not unit and not all_units:
         raise UsageError("name one unit or several, or write --all")
+
+
+def _confirm_without_edit(edit_note: str, *, may_ask: bool) -> None:
+    """Warns if a restart would leave out an edit, and asks with ``may_ask``. Raises ``KvtierError`` on a no."""
+    if not edit_note:
+        return
+    warn(f"this restart leaves an edit out: {edit_note}")
+    if may_ask and not typer.confirm("Restart without the edit?"):
+        raise KvtierError(
+            "not restarted: nothing was changed",
+            hint="kvtierctl apply brings the edit, and restarts the units that it changes",
+            code="restart.declined",
+        )
+
+
+def _print_queued_restarts(units: list[pb.Unit], status: pb.StatusReply) -> None:
+    """Prints that each restart is queued. A suspended unit does not run on this node, so its state is printed."""
+    suspended = {unit.id for unit in status.units if unit.suspended}
+    for unit in units:
+        if unit.id in suspended:
+            _print_unit_state(unit)
+        else:
+            print_text(f"the restart of {unit.id} is queued; kvtierctl why {unit.id} shows how far it is")
 
 
 def _set_start_interrupt_notice(arguments: str) -> None:
@@ -318,10 +352,12 @@ def _resolve_unit_ids(client: ControlClient, names: list[str], wait_seconds: flo
     return list(dict.fromkeys(resolve_unit(name, unit_ids) for name in names))
 
 
-def _print_and_check_units(units: list[pb.Unit], as_json: bool, *, wanted: set[str]) -> None:
+def _print_and_check_units(
+    units: list[pb.Unit], as_json: bool, *, wanted: set[str], as_list: bool = True
+) -> None:
     """Prints the units. Exits 1 unless each is in a ``wanted`` state or on standby; an empty set accepts any state."""
     if as_json:
-        print_json([message_dict(u) for u in units])
+        print_json([message_dict(u) for u in units] if as_list else message_dict(units[0]))
     else:
         for unit in units:
             _print_unit_state(unit)
@@ -338,9 +374,8 @@ def _control_unit(
     as_json: bool,
     *,
     follows_starts: bool = False,
-    **options: bool,
 ) -> None:
-    """Starts, stops or restarts one unit and prints its state. Exits with 1 if a wait ends in the wrong state.
+    """Starts or stops one unit and prints its state. Exits with 1 if a wait ends in the wrong state.
 
     First waits for the daemon's first plan. A unit on standby counts as a success.
     """
@@ -348,13 +383,9 @@ def _control_unit(
         _wait_for_first_plan(client, wait)  # waits until the daemon knows its units
         if action == "start":
             _set_start_interrupt_notice(unit)
-        elif action == "stop":
-            _set_stop_interrupt_notice([unit])
         else:
-            _set_restart_interrupt_notice(unit, [], options)
-        reply = client.control_unit(
-            unit, f"ACTION_{action.upper()}", wait, follows_starts=follows_starts, **options
-        )
+            _set_stop_interrupt_notice([unit])
+        reply = client.control_unit(unit, f"ACTION_{action.upper()}", wait, follows_starts=follows_starts)
     answer = reply.unit
     final_warnings.update(filter(None, [reply.note]))
     if as_json:

@@ -186,7 +186,7 @@ class Host:
             # The way back may remove a model that the rollout has brought.
             lost_names = self._kvtierctl("apply", "--dry-run").get("lost_names", [])
             report = self._apply([*ONLY_READINESS, *(f"--retire={name}" for name in lost_names)])
-        if report["verdict"] == "bad":
+        if report["verdict"] in {"bad", "unproven"}:
             raise RolloutError(
                 f"The old settings and weights are back, but the host is not ready: {report['why']}."
                 " Remove the cause, then run rollback.yml."

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Collection
-from typing import Final
 
 from kvtierd.base.wording import join_names, state_sentence
+from kvtierd.cli import compat
 from kvtierd.cli.rollout.verdict import CLIENTS_CHECK, RolloutCheck, RolloutResult
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.settings.difference import could_restore_api_key
-
-MAX_STARTS: Final = 3
 
 
 def changed_units(change: pb.ReloadReply) -> set[str]:
@@ -35,7 +33,7 @@ def check_units(
 ) -> RolloutCheck:
     """Returns a check that passes once the watched units are ready with the new settings.
 
-    The check fails if a unit does not start or keeps the old settings, and is unknown until either is decided.
+    The check fails at a unit's first failed start, or if a unit keeps the old settings. Until then it is unknown.
 
     ``now`` may still show the old plan, or none. ``planned`` are the new plan's unit ids: ``change`` does not name units
     that the daemon's own first plan, or another reload, added just before.
@@ -46,23 +44,58 @@ def check_units(
     units = watched_units(before, change, now)
     for unit in units:
         old = earlier.get(unit.id, pb.Unit())
-        gave_up = unit.state == "failed" and (unit.id not in changed or unit.since != old.since)
-        keeps_crashing = unit.state == "backoff" and unit.restarts - old.restarts >= MAX_STARTS
-        if gave_up or keeps_crashing:
-            return RolloutCheck("units", RolloutResult.FAIL, f"{unit.id} does not start: {unit.reason}")
+        gets_new_try = unit.id in changed or unit.id in now.pending_restarts
+        has_given_up = unit.state == "failed" and (not gets_new_try or unit.since != old.since)
+        if has_given_up or _has_new_failed_start(old, unit):
+            error = unit.reason if has_given_up else unit.failed_starts.error or unit.reason
+            return RolloutCheck("units", RolloutResult.FAIL, f"{unit.id} does not start: {error}")
         if _has_failed_in_place(unit, now):
             return RolloutCheck(
                 "units", RolloutResult.FAIL, f"{unit.id} keeps its old settings: {unit.reason}"
             )
-        if unit.state != "ready":
-            waiting.append(state_sentence(unit.id, unit.state, unit.reason))
-        elif unit.id in change.removed_units:
+        is_restart_pending = unit.id in now.pending_restarts
+        if unit.state == "ready" and unit.id in change.removed_units and not is_restart_pending:
             waiting.append(f"{unit.id} has not stopped")
-        elif _needs_restart(unit, old, change) or unit.id in now.pending_restarts:
-            waiting.append(f"{unit.id} has a restart pending")
+        elif unit.state != "ready" or is_restart_pending or _needs_restart(unit, old, change):
+            waiting.append(describe_wait(now, unit))
     if waiting:
         return RolloutCheck("units", RolloutResult.UNKNOWN, "; ".join(waiting))
     return RolloutCheck("units", RolloutResult.PASS, f"{len(units)} ready")
+
+
+def describe_wait(status: pb.StatusReply, unit: pb.Unit) -> str:
+    """Returns what the unit's restart waits for at this moment."""
+    reasons = {restart.unit: restart.why for restart in status.waiting_restarts}
+    # A unit without a process says itself what its start waits for.
+    if unit.id in reasons and unit.pid:
+        return f"the restart of {unit.id} waits: {reasons[unit.id]}"
+    if unit.state == "ready":
+        return f"{unit.id} has a restart pending"
+    return state_sentence(unit.id, unit.state, unit.reason)
+
+
+def _has_new_failed_start(old: pb.Unit, unit: pb.Unit) -> bool:
+    """Returns whether a start with the planned settings has failed since ``old``, even if the next one is under way."""
+    if not unit.HasField("failed_starts"):
+        return compat.keeps_failing(unit.state, unit.restarts - old.restarts)
+    return bool(unit.failed_starts.error) and unit.failed_starts.count != old.failed_starts.count
+
+
+def is_change_untried(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> bool:
+    """Returns whether each unit that is still awaited is as it was before, so that nothing speaks against the change.
+
+    Such a unit runs its old process or settings, or was down before and has not been started.
+    """
+    earlier = {u.id: u for u in before.units}
+    for unit in watched_units(before, change, now):
+        old = earlier.get(unit.id, pb.Unit())
+        is_old = bool(unit.pid) and (_needs_restart(unit, old, change) or unit.id in change.removed_units)
+        # A blocked start has met its error, such as a taken port.
+        has_not_begun = not old.pid and unit.state in {"planned", "backoff", "failed"} and not unit.blocked
+        is_done = unit.state == "ready" and unit.id not in now.pending_restarts
+        if not (is_done or is_old or has_not_begun):
+            return False
+    return True
 
 
 def _needs_restart(unit: pb.Unit, old: pb.Unit, change: pb.ReloadReply) -> bool:
@@ -83,14 +116,19 @@ def check_halted_restarts(
 ) -> RolloutCheck | None:
     """Returns an unknown check if another engine's failed change halts a restart, so that waiting would not help.
 
-    Returns ``None`` otherwise, and while another watched unit is starting, stopping or in backoff.
+    Returns ``None`` otherwise, and while another unit has a try under way or ahead: if that serves, the halt ends, and
+    if it fails, the verdict is "bad". A halt is lifted a moment after the try, so see that this result lasts.
     """
     reasons = {restart.unit: restart.why for restart in now.halted_restarts}
     watched = watched_units(before, change, now)
-    others = [unit for unit in watched if unit.id not in reasons]
-    # The change may be failing on this very node, and the verdict is then "bad".
-    if any(unit.state in {"starting", "stopping", "backoff"} for unit in others):
-        return None
+    watched_ids = {unit.id for unit in watched}
+    for unit in now.units:
+        is_awaited = unit.id in watched_ids
+        # The restart of a unit that was failing before stays pending between its starts.
+        has_try_ahead = unit.id in now.pending_restarts and (is_awaited or unit.state != "backoff")
+        is_under_way = unit.state in {"starting", "stopping"} or (is_awaited and unit.state == "backoff")
+        if unit.id not in reasons and (has_try_ahead or is_under_way):
+            return None
     details = [f"{unit.id} was not restarted: {reasons[unit.id]}" for unit in watched if unit.id in reasons]
     return RolloutCheck("units", RolloutResult.UNKNOWN, "; ".join(details)) if details else None
 

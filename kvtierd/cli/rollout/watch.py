@@ -20,6 +20,7 @@ from kvtierd.cli.rollout.readiness import (
     check_routing,
     check_units,
     find_dead_end,
+    is_change_untried,
     is_start_pending,
     watched_units,
 )
@@ -55,6 +56,7 @@ POLL_SECONDS = 0.5
 SCRAPE_SECONDS = 10.0
 DAEMON_RESTART_SECONDS = 30.0
 DEAD_END_SECONDS = 20.0  # for what ends by itself, such as the start of a gateway on another node
+HALT_SECONDS = 6.0  # for a halt to be lifted after a try has served; daemons ask each other every 5 s
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -164,12 +166,13 @@ class RolloutWatch:
     def _wait_ready(self, plan: NodePlan) -> tuple[pb.StatusReply, list[RolloutCheck]]:
         """Polls until the checks are decided or a restart is halted, and returns the last status and the checks.
 
-        Any other UNKNOWN becomes FAIL at the timeout, or after ``DEAD_END_SECONDS`` in a dead end.
+        Also gives up at the timeout, or after ``DEAD_END_SECONDS`` in a dead end.
         """
         limit = WaitLimit(self._limits.timeout_seconds, self._limits.timeout_follows_starts)
         deadline = Deadline(limit, time.monotonic())
         workers = set(plan.gateway.workers if plan.gateway else ())
         dead_end_since: float | None = None
+        halted_since: float | None = None
         while True:
             status = self._fetch_status()
             checks = [check_units(self._status_before, self._change, status, [u.id for u in plan.units])]
@@ -179,21 +182,31 @@ class RolloutWatch:
             last = checks[-1]  # a check is added only when those before it have passed
             if last.result != RolloutResult.UNKNOWN:
                 return status, checks
-            if not_tried := check_halted_restarts(self._status_before, self._change, status):
-                return status, [not_tried]
+            if (halt := check_halted_restarts(self._status_before, self._change, status)) is None:
+                halted_since = None
+            elif halted_since is None:
+                halted_since = time.monotonic()
+            elif time.monotonic() - halted_since >= HALT_SECONDS:
+                return status, [halt]
             if (why := find_dead_end(self._status_before, self._change, status, last)) is None:
                 dead_end_since = None
             elif dead_end_since is None:
                 dead_end_since = time.monotonic()
             elif time.monotonic() - dead_end_since >= DEAD_END_SECONDS:
-                return status, [*checks[:-1], RolloutCheck(last.name, RolloutResult.FAIL, why)]
+                return status, [*checks[:-1], self._give_up(last, status, why)]
             if is_start_pending(status):
                 deadline.extend_for_start(time.monotonic())
             if deadline.has_passed(time.monotonic()):
-                detail = f"after {limit.seconds:g} s, {last.detail}"
-                return status, [*checks[:-1], RolloutCheck(last.name, RolloutResult.FAIL, detail)]
+                detail = f"after {limit.seconds:g} s, {(halt or last).detail}"
+                return status, [*checks[:-1], self._give_up(last, status, detail)]
             self._show_progress(last.detail)
             time.sleep(POLL_SECONDS)
+
+    def _give_up(self, awaited: RolloutCheck, status: pb.StatusReply, detail: str) -> RolloutCheck:
+        """Returns the final form of an undecided check: still unknown if the change was not tried, else failed."""
+        if awaited.name == "units" and is_change_untried(self._status_before, self._change, status):
+            return RolloutCheck(awaited.name, RolloutResult.UNKNOWN, f"not tried: {detail}")
+        return RolloutCheck(awaited.name, RolloutResult.FAIL, detail)
 
     def _compare_traffic(self, plan: NodePlan, ready: list[pb.Unit]) -> list[RolloutCheck]:
         """Measures windows until the traffic checks are final, and returns the checks.

@@ -117,7 +117,7 @@ def daemon(capsys, monkeypatch):
     ],
 )
 def test_when_apply_asks(daemon, monkeypatch, terminal, blocks, flags, answer, code, applied):
-    monkeypatch.setattr("kvtierd.cli.apply._is_interactive", lambda: terminal)
+    monkeypatch.setattr("kvtierd.cli.apply.is_interactive", lambda: terminal)
     monkeypatch.setattr("sys.stdin", io.StringIO(answer))
     daemon.blocks = blocks
     ended, out, _ = daemon.run("apply", *flags)

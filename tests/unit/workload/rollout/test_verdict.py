@@ -163,8 +163,8 @@ def status(**unit):
         ),
         (status(pid=2, stale=True), "unknown"),
         (status(pid=2, state="degraded"), "unknown"),
-        (status(state="backoff", restarts=2), "unknown"),
-        (status(state="backoff", restarts=3), "fail"),
+        (status(state="backoff", restarts=1), "unknown"),
+        (status(state="backoff", restarts=2), "fail"),
         (status(state="failed", since=5), "fail"),
     ],
 )
@@ -183,7 +183,11 @@ def test_units_that_another_reload_has_just_planned_are_waited_for():
 def test_a_halted_restart_is_unproven_unless_the_change_fails_here(other_state, expected):
     now = status(stale=True)
     now.halted_restarts.add(unit="e", why="it has failed on b")
-    now.units.add(id="other", state=other_state)
+    now.units.add(
+        id="other",
+        state=other_state,
+        failed_starts={"count": 1, "error": "" if other_state == "ready" else "exit 1"},
+    )
     client = mock_of(ControlClient)
     client.status.side_effect = [status(), now]
     client.reload.return_value = pb.ReloadReply(stale_units=["e"], new_units=["other"])
@@ -266,7 +270,12 @@ META = {"id": "m", "kind": "meta", "state": "stopped"}
 @pytest.mark.parametrize(
     ("unit", "others", "pending", "words"),
     [
-        ({"state": "planned", "blocked": True, "reason": "port 80 is taken"}, [], [], "port 80 is taken"),
+        (
+            {"state": "planned", "pid": None, "blocked": True, "reason": "port 80 is taken"},
+            [],
+            [],
+            "port 80 is taken",
+        ),
         ({"state": "planned", "reason": "waits for the pool"}, [], [], None),
         ({"stale": True}, [], [], "no restart is pending"),
         ({"stale": True}, [], ["e"], None),
@@ -286,7 +295,8 @@ def test_the_wait_ends_when_only_an_operator_could_help(monkeypatch, unit, other
     watch = RolloutWatch(client, dataclasses.replace(LIMITS, window_seconds=0), print)
     watch.apply()
     verdict, (check,) = watch.wait_for_verdict()
-    assert (verdict, (words or "1 ready") in check.detail) == ("bad" if words else "ready", True)
+    verdict_at_end = "bad" if unit.get("blocked") else "unproven"
+    assert (verdict, (words or "1 ready") in check.detail) == (verdict_at_end if words else "ready", True)
 
 
 @pytest.mark.parametrize(
@@ -304,7 +314,7 @@ def test_only_the_operators_timeout_ends_the_wait_for_a_start(
     clock = mock.Mock(spec=["monotonic", "sleep"])
     clock.monotonic.side_effect = itertools.count(step=10)
     monkeypatch.setattr("kvtierd.cli.rollout.watch.time", clock)
-    waiting = status(state=state)
+    waiting = status(state=state, pid={"ready": 1, "starting": 2}.get(state))
     waiting.MergeFrom(pb.StatusReply(pending_restarts=["e"], awaits_turn=awaits_turn))
     client = mock_of(ControlClient)
     client.status.side_effect = [status(), *[waiting] * 200, status(pid=2)]
