@@ -87,11 +87,16 @@ def describe_blockers(blockers: Mapping[str, PortsAndDevices]) -> str:
     """Returns words such as ``devices 2 and 3 of engine-b``."""
     phrases = []
     for name, overlap in blockers.items():
-        for kind in ("device", "port"):
-            numbers = [str(number) for each, number in sorted(overlap) if each == kind]
-            if numbers:
-                phrases.append(f"{kind}{'s' if len(numbers) > 1 else ''} {join_names(numbers)} of {name}")
+        parts = filter(None, (_describe_numbers(kind, overlap) for kind in ("port", "device")))
+        phrases.append(f"{' and '.join(parts)} of {name}")
     return join_names(phrases, len(phrases))
+
+
+def _describe_numbers(kind: str, overlap: PortsAndDevices) -> str:
+    """Returns words such as ``port 80`` or ``devices 2 and 3``; "" if there is none of this kind."""
+    numbers = [str(number) for each, number in sorted(overlap) if each == kind]
+    noun = kind if len(numbers) == 1 else f"{kind}s"
+    return f"{noun} {join_names(numbers)}" if numbers else ""
 
 
 def describe_deadlock(unit: str, placements: Placements) -> str:
