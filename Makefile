@@ -24,7 +24,7 @@ SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo setup-packages setup-engines setup-ansible check check-release search test test-fast test-slow test-sim test-e2e test-cluster test-faults test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages packages-for-tests release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-gateway bench-gain bench-load bench-engines bench-ranks bench-hangs lock lock-python clean
+.PHONY: help setup demo setup-packages setup-engines setup-ansible check check-release search test test-fast test-slow test-sim test-e2e test-cluster test-faults test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages packages-for-tests release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-gateway bench-gain bench-load bench-engines bench-ranks bench-hangs bench-verdict lock lock-python clean
 .DEFAULT_GOAL := help
 
 ##@ Everyday
@@ -198,6 +198,9 @@ bench-ranks: setup  ## what routing to data-parallel ranks gains on vllm-ascend 
 bench-hangs: setup  ## how soon a hung real vLLM is found, and that a busy one is left alone (about an hour)
 	@$(SET_UP_VLLM)
 	$(BIN)/python -m bench.hangs
+
+bench-verdict: setup  ## how often apply --wait is wrong about simulated traffic; BENCH_ARGS="--help" (ten minutes)
+	$(BIN)/python -m bench.verdict $(BENCH_ARGS)
 
 ##@ Packages
 

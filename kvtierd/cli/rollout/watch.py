@@ -7,7 +7,7 @@ import contextlib
 import dataclasses
 import json
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 from kvtierd.base.deadline import Deadline, WaitLimit
 from kvtierd.base.http import fetch_text
@@ -24,21 +24,22 @@ from kvtierd.cli.rollout.readiness import (
     is_start_pending,
     watched_units,
 )
+from kvtierd.cli.rollout.traffic_checks import (
+    BATCHES_PER_WINDOW,
+    find_rejection_status,
+    judge_failures,
+    judge_traffic,
+    needs_longer_baseline,
+)
 from kvtierd.cli.rollout.verdict import (
     CLIENTS_CHECK,
     RolloutCheck,
     RolloutResult,
     RolloutVerdict,
     Thresholds,
-    WindowTraffic,
-    check_failures,
-    find_rejection_status,
-    gateway_traffic,
-    judge_traffic,
-    sum_traffic,
-    traffic_between,
     verdict_of,
 )
+from kvtierd.cli.rollout.window_traffic import WindowTraffic, engine_traffic, gateway_traffic, sum_traffic
 from kvtierd.control.client import ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
@@ -96,28 +97,36 @@ class RolloutWatch:
         self._scraper = EngineScraper(lambda url: fetch_text(url, timeout_seconds=SCRAPE_SECONDS))
         self._status_before = client.status()
         self._change = pb.ReloadReply()
-        self._baseline: dict[str, WindowTraffic] = {}
+        self._baseline: list[list[_Scrape]] = []  # the scrapes of each window
         self._gateway_baseline = WindowTraffic()
 
     def measure_baseline(self) -> None:
-        """Waits for one window, and stores the traffic before the change.
+        """Waits for one window, or two if requests are few, and stores the traffic before the change.
 
         Does nothing if the window is 0, no engine or gateway runs, or apply will change nothing or be refused.
         """
         serving = any(u.kind in {"engine", "gateway"} and u.pid for u in self._status_before.units)
         plan = self._fetch_plan_if_changing() if self._limits.window_seconds and serving else None
-        if plan is not None:
-            self._show_progress(
-                f"measuring the traffic before the change for {self._limits.window_seconds:g} s"
-            )
-            first = self._scrape_metrics(plan)
-            time.sleep(self._limits.window_seconds)
-            last = self._scrape_metrics(plan)
-            self._baseline = self._traffic_by_engine(first, last)
-            self._gateway_baseline = gateway_traffic(first.gateway, last.gateway)
-            self._responses_before = _responses_between(first, last)
-            # Taken again, so that what happened to units during the measurement is not blamed on the change.
-            self._status_before = self._fetch_status()
+        if plan is None:
+            return
+        seconds = self._limits.window_seconds
+        self._show_progress(f"measuring the traffic before the change for {seconds:g} s")
+        start = last = self._scrape_metrics(plan)
+        while True:
+            scrapes = [last]
+            for deadline in _batch_deadlines(seconds):
+                time.sleep(max(0.0, deadline - time.monotonic()))
+                scrapes.append(self._scrape_metrics(plan))
+            last = scrapes[-1]
+            self._baseline.append(scrapes)
+            self._gateway_baseline = gateway_traffic(start.gateway, last.gateway)
+            parts = [self._gateway_baseline, *(self._sum_windows(self._baseline, [u]) for u in last.engines)]
+            if not needs_longer_baseline(parts, len(self._baseline), self._limits):
+                break
+            self._show_progress(f"measuring for another {seconds:g} s, because there were few requests")
+        self._responses_before = _responses_between(scrapes[0], last)
+        # Taken again, so that what happened to units during the measurement is not blamed on the change.
+        self._status_before = self._fetch_status()
 
     def apply(self) -> pb.ReloadReply:
         """Has the daemon apply the settings and restart the changed units; stores and returns the reply."""
@@ -222,26 +231,26 @@ class RolloutWatch:
             engines &= changed  # unchanged engines would hide a slow one
         gateway = any(u.kind == "gateway" and u.id in changed for u in ready)
         # New engines are compared with those that ran before.
-        measured_before = engines & self._baseline.keys()
-        before = sum_traffic([self._baseline[unit] for unit in measured_before or self._baseline])
+        measured = {u for scrapes in self._baseline for u in scrapes[0].engines if u in scrapes[-1].engines}
+        before = self._sum_windows(self._baseline, engines & measured or measured)
         windows: list[WindowTraffic] = []
         checks: list[RolloutCheck] = []
-        # ``start`` stays the scrape before all windows; ``first`` and ``last`` enclose the current one.
+        # ``start`` stays the scrape before all windows.
         start = last = self._scrape_metrics(plan)
         final = not engines and not gateway
         while not final:
             pending = "".join(f"; {c.name}: {c.detail}" for c in checks if c.result != RolloutResult.PASS)
             self._show_progress(f"measuring window {len(windows) + 1} after the change{pending}")
-            if ended := self._watch_window(ready):
-                return [ended]
-            first = last
-            last = self._scrape_metrics(plan)
+            scrapes = [last]
+            for deadline in _batch_deadlines(limits.window_seconds):
+                if ended := self._watch_until(deadline, ready):
+                    return [ended]
+                scrapes.append(self._scrape_metrics(plan))
+            last = scrapes[-1]
+            windows.append(self._sum_windows([scrapes], engines))
             checks = []
-            final = True  # one window is enough for a gateway alone
+            final = True
             if engines:
-                windows.append(
-                    sum_traffic([t for u, t in self._traffic_by_engine(first, last).items() if u in engines])
-                )
                 lost = self._change.cached_blocks in {"lost", "partly_lost"}
                 checks, final = judge_traffic(before, windows, limits, blocks_lost=lost)
             for unit in sorted(engines - last.engines.keys()):
@@ -250,9 +259,13 @@ class RolloutWatch:
             if gateway:
                 # Failures are counted over all windows, as for the engines.
                 after = gateway_traffic(start.gateway, last.gateway)
-                checks.append(check_failures("gateway_failures", self._gateway_baseline, after, limits))
+                check, is_gateway_final = judge_failures(
+                    "gateway_failures", self._gateway_baseline, after, len(windows), limits
+                )
+                checks.append(check)
+                final = final and is_gateway_final
             judged = (engines & changed) | ({GATEWAY} if gateway else set())
-            checks += self._check_clients(_responses_between(first, last), judged)
+            checks += self._check_clients(_responses_between(scrapes[0], last), judged)
             final = final or verdict_of(checks) == RolloutVerdict.BAD
         return checks
 
@@ -285,9 +298,8 @@ class RolloutWatch:
             self._status_before, self._change, status
         )
 
-    def _watch_window(self, ready: list[pb.Unit]) -> RolloutCheck | None:
-        """Waits for one window. Returns early, with the failed check, if a unit crashes or an outage begins."""
-        deadline = time.monotonic() + self._limits.window_seconds
+    def _watch_until(self, deadline: float, ready: list[pb.Unit]) -> RolloutCheck | None:
+        """Waits for the deadline. Returns early, with the failed check, if a unit crashes or an outage begins."""
         while (left_seconds := deadline - time.monotonic()) > 0:
             time.sleep(min(POLL_SECONDS, left_seconds))
             if failure := self._find_failure(ready):
@@ -334,12 +346,25 @@ class RolloutWatch:
             {u: s.observation for u, s in scraper.samples.items() if u not in scraper.problems}, gateway
         )
 
-    def _traffic_by_engine(self, first: _Scrape, last: _Scrape) -> dict[str, WindowTraffic]:
-        """Returns the traffic of each engine that is in both scrapes."""
-        return {
-            unit: traffic_between(first.engines[unit], last.engines[unit], self._limits.window_seconds)
-            for unit in first.engines.keys() & last.engines.keys()
-        }
+    def _sum_windows(self, windows: Sequence[Sequence[_Scrape]], units: Collection[str]) -> WindowTraffic:
+        """Returns the traffic of these engines in these windows, each of which is given by its scrapes."""
+        seconds = self._limits.window_seconds
+        return sum_traffic(
+            [engine_traffic([s.engines for s in scrapes], units, seconds) for scrapes in windows]
+        )
+
+
+def _batch_deadlines(window_seconds: float) -> Iterator[float]:
+    """Yields the monotonic times at which the batches of a window end that begins now.
+
+    Skips a time that has passed, except the last, so that slow scrapes do not prolong the window.
+    """
+    start = time.monotonic()
+    for batch in range(1, BATCHES_PER_WINDOW):
+        deadline = start + window_seconds * batch / BATCHES_PER_WINDOW
+        if deadline > time.monotonic():
+            yield deadline
+    yield start + window_seconds
 
 
 def _responses_between(first: _Scrape, last: _Scrape) -> dict[str, Responses]:

@@ -1,123 +1,23 @@
-"""The verdict of apply --wait, from traffic and from the units' states."""
+"""The verdict of apply --wait, from the units' states."""
 
 import dataclasses
 import itertools
-import math
 from unittest import mock
 
 import pytest
 
 from kvtierd.cli import main
 from kvtierd.cli.rollout.readiness import check_crashed_units, check_routing, check_units
-from kvtierd.cli.rollout.verdict import (
-    Thresholds,
-    WindowTraffic,
-    check_failures,
-    gateway_traffic,
-    judge_traffic,
-    sum_traffic,
-    traffic_between,
-    verdict_of,
-)
+from kvtierd.cli.rollout.verdict import Thresholds
 from kvtierd.cli.rollout.watch import RolloutWatch
 from kvtierd.control.client import ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.plan.engine import EngineObservation
-from kvtierd.plan.gateway import GatewayObservation, GatewayPlan, Worker
+from kvtierd.plan.gateway import GatewayPlan, Worker
 from kvtierd.plan.model import NodePlan
 from kvtierd.plugins import load_plugins
 from tests.support.mocks import mock_of
 
-LIMITS = Thresholds(1800, 60, 120, 30, 0.01, 1.5, 0.1)  # the third window is the first after the warm-up
-
-
-def window(served=100, failed=0, slow=0, hits=80):
-    return WindowTraffic(served, failed, {0.1: served - slow, 1.0: served, math.inf: served}, 100, hits)
-
-
-def judged(before, windows, blocks_lost=False):
-    checks, final = judge_traffic(before, windows, LIMITS, blocks_lost=blocks_lost)
-    return verdict_of(checks) if final else "waits"
-
-
-USUAL, SLOW, COLD = window(), window(slow=100), window(slow=100, hits=10)
-CASES = {
-    "the same": (USUAL, [USUAL], "good"),
-    "cold during the warm-up": (USUAL, [COLD, COLD], "waits"),
-    "warm again": (USUAL, [COLD, USUAL], "good"),
-    "never warm": (USUAL, [COLD] * 3, "bad"),
-    "still warming": (USUAL, [COLD, COLD, window(slow=100, hits=40)], "unproven"),
-    "warm but slow": (USUAL, [COLD, COLD, SLOW], "bad"),
-    "slow tail": (window(200), [window(200, slow=40)] * 3, "bad"),
-    "too few for a tail": (USUAL, [window(slow=20)], "good"),
-    "hit rate within its limit": (USUAL, [window(hits=71)], "good"),
-    "hit rate below its limit": (USUAL, [window(hits=69)] * 3, "bad"),
-    "cache switched off": (USUAL, [dataclasses.replace(USUAL, query_tokens=0, hit_tokens=0)] * 3, "bad"),
-    "two failures": (USUAL, [window(failed=2)], "good"),
-    "failures have no warm-up": (USUAL, [window(failed=3)], "bad"),
-    "failures add up": (USUAL, [window(failed=2, hits=0)] * 2, "bad"),
-    "rare failures": (USUAL, [window(1000, failed=5)], "good"),
-    "as many failures as before": (window(failed=20), [window(failed=21)], "good"),
-    "only failures": (WindowTraffic(), [WindowTraffic(failed=5)], "bad"),
-    "failures not reported": (USUAL, [window(failed=None)], "unproven"),
-    "idle before": (window(29), [USUAL], "unproven"),
-    "traffic may return": (USUAL, [window(29)], "waits"),
-    "traffic did not return": (USUAL, [window(29)] * 3, "unproven"),
-}
-
-
-@pytest.mark.parametrize(("before", "windows", "expected"), CASES.values(), ids=CASES)
-def test_traffic(before, windows, expected):
-    assert judged(before, windows) == expected
-
-
-@pytest.mark.parametrize(
-    ("before", "after", "result", "remark"),
-    [
-        (window(5), window(0, failed=2), "unknown", "no request was served"),
-        (window(0, failed=50), window(0, failed=50), "unknown", "no request was served"),
-        (window(5), window(3, failed=2), "unknown", "too few"),
-        (USUAL, window(failed=2), "pass", "may be chance"),
-        (window(5), window(5), "pass", "0 of 5 -> 0 of 5"),
-    ],
-)
-def test_a_row_of_failures_agrees_with_its_figures(before, after, result, remark):
-    check = check_failures("failed_requests", before, after, LIMITS)
-    assert (check.result, remark in check.detail) == (result, True)
-
-
-def test_an_emptied_pool_excuses_only_what_a_low_hit_rate_explains():
-    assert judged(USUAL, [COLD] * 3, blocks_lost=True) == "unproven"
-    assert judged(USUAL, [SLOW] * 3, blocks_lost=True) == "bad"
-
-
-def scrape(requests, tokens, **more):
-    return EngineObservation(ttft_buckets={math.inf: requests}, l1_query_tokens=tokens, **more)
-
-
-def test_hits_of_all_tiers_count_within_the_window():
-    last = scrape(50, 1500, l1_hit_tokens=600, l3_query_tokens=900, l3_hit_tokens=700, failed_requests=7)
-    traffic = traffic_between(scrape(10, 500, l1_hit_tokens=500, failed_requests=5), last, 60)
-    assert (traffic.served, traffic.failed, traffic.hit_rate) == (40, 2, 0.8)
-
-
-@pytest.mark.parametrize(("last", "served"), [(scrape(13, 521), 0), (scrape(13, 5000), 3), (scrape(2, 9), 0)])
-def test_idle_probes_and_reset_counters_are_not_traffic(last, served):
-    assert traffic_between(scrape(10, 500), last, 60).served == served
-
-
-def test_histograms_are_summed_over_common_bounds():
-    other = WindowTraffic(5, 0, {0.5: 1, 1.0: 4, math.inf: 5})
-    assert sum_traffic([USUAL, other, WindowTraffic()]).ttft_buckets == {1.0: 104, math.inf: 105}
-
-
-def test_a_gateways_rejections_are_failures():
-    first, last = (
-        GatewayObservation(requests=5, failed=1),
-        GatewayObservation(requests=15, failed=2, rejected=3),
-    )
-    assert gateway_traffic(first, last).failure_rate == 0.4
-
+LIMITS = Thresholds(1800, 60, 120, 30, 0.01, 1.5, 0.1)
 
 METRICS = {
     "vllm": """vllm:request_success_total{finished_reason="error"} 3
