@@ -199,7 +199,7 @@ bench-hangs: setup  ## how soon a hung real vLLM is found, and that a busy one i
 	@$(SET_UP_VLLM)
 	$(BIN)/python -m bench.hangs
 
-bench-verdict: setup  ## how often apply --wait is wrong about simulated traffic; BENCH_ARGS="--help" (ten minutes)
+bench-verdict: setup  ## how often apply --wait is wrong about simulated traffic; BENCH_ARGS="--help" (a quarter of an hour)
 	$(BIN)/python -m bench.verdict $(BENCH_ARGS)
 
 ##@ Packages
