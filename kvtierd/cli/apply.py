@@ -76,7 +76,7 @@ def apply(
     warmup: Annotated[
         float, _wait_option("SECONDS", "Time for TTFT and hit rate to recover.", 0, _DAY_SECONDS)
     ] = 300,
-    min_requests: Annotated[int, _wait_option("N", "Requests that a window needs.", 1, 1_000_000)] = 30,
+    min_requests: Annotated[int, _wait_option("N", "Requests that two windows need.", 1, 1_000_000)] = 30,
     max_failure_increase: Annotated[
         float, _wait_option("RATE", "Allowed rise of the share of failed requests.", 0, 1)
     ] = 0.01,
