@@ -31,6 +31,7 @@ class UnitRolloutRecord(BaseModel):
         held: By the id of another unit's failure, the revision that it has last halted. This is how 0.4.0 keeps a halt.
         applied: The ``edits.settings_id`` that an operator has asked for, until the unit serves with the planned revision.
         edit: What its last start has brought or left out without being asked for.
+        served, first_values: What 0.4.0 and 0.5.0 have stored for their rules of halts. It is only kept for a downgrade.
     """
 
     good: Revision | None = None
@@ -46,6 +47,8 @@ class UnitRolloutRecord(BaseModel):
     held: dict[str, str] = Field(default_factory=dict)
     applied: str = ""
     edit: UnappliedEdit | None = None
+    served: list[str] = Field(default_factory=list)
+    first_values: dict[str, dict[str, str]] = Field(default_factory=dict)
 
     @property
     def attempts(self) -> list[Attempt]:

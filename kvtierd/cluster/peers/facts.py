@@ -166,6 +166,7 @@ class Attempt:
     values: Mapping[str, str] = dataclasses.field(default_factory=dict)
     turns_clients_away: bool = False
     absence: str = ""
+    earlier_values: Mapping[str, str] = dataclasses.field(default_factory=dict)  # kept as 0.5.0 stored them
 
 
 class Replica(NamedTuple):
