@@ -28,7 +28,7 @@ def describe_gateway_outage(
         advice = f"kvtierctl why on {gateway_node} names what each waits for"
     elif record.failure == "401":
         cause = "they lack the key that is asked for since a change"
-        advice = f"{rollback}, or give them the key"
+        advice = f"give them the key; if the change was one of api_key_file, {rollback} takes it back"
     elif record.failure not in SERVER_FAILURES:
         cause = f"they are refused since a change on {nodes}"
         advice = rollback
@@ -65,16 +65,20 @@ def describe_engine_outage(record: ServiceRecord, unit: str, served_name: str, *
     return f"{_what_clients_get(record)} from {name}: {cause}; {advice}"
 
 
-def describe_lost_address(model: str, url: str, *, is_gateway: bool, is_starting: bool) -> str:
+def describe_lost_address(
+    model: str, url: str, *, is_gateway: bool, is_starting: bool, gateway_url: str = ""
+) -> str:
     """Describes a gateway or an engine that was removed while it served clients.
 
-    With ``is_starting``, the text tells of the new start instead, without ``url``.
+    With ``is_starting``, the text tells of the new start instead, without ``url``. ``gateway_url`` is where this
+    node's gateway listens now, if it has one.
     """
     if is_starting:
         return _describe_still_starting(model, "the gateway" if is_gateway else "its engine")
     what = "the gateway" if is_gateway else "its last engine"
+    fate = f"has moved to {gateway_url}" if is_gateway and gateway_url else "was removed"
     return (
-        f"clients of {model} cannot connect: {what} at {url} was removed while in use;"
+        f"clients of {model} cannot connect: {what} at {url} {fate} while in use;"
         f" kvtierctl rollback; {_retire_advice(model)}"
     )
 

@@ -182,15 +182,16 @@ class TrafficMonitor:
     def _update_gateway_traffic(self, plan: NodePlan, now_seconds: float) -> None:
         """Updates the local gateway's watches from its latest scrape, and sets ``LocalGateway.traffic``.
 
-        If the gateway was removed or has a new port, its old address is recorded as lost.
+        If the gateway was removed or has a new port or scheme, its old address is recorded as lost.
         """
         node = self._node
         local = self._gateway.local
         url = plan.gateway.url if plan.gateway is not None and plan.gateway.unit else ""
         spec = plan.unit(plan.gateway.unit or "") if plan.gateway is not None else None
-        if spec is not None and node.supervisor.running_spec(spec).ports[:1] != spec.ports[:1]:
-            url = self._gateway_url or url  # after a reload, the gateway still listens at its old port
-        if _port_of(url) != _port_of(self._gateway_url):
+        # The probe has the gateway's URL.
+        if spec is not None and node.supervisor.running_spec(spec).readiness.probes != spec.readiness.probes:
+            url = self._gateway_url or url  # until its restart, the gateway listens as it did
+        if _scheme_and_port(url) != _scheme_and_port(self._gateway_url):
             for watch in self._gateway_source.watches.values() if self._gateway_source else ():
                 self._record_lost_address(watch.record, self._gateway_url, "")
             self._gateway_source = GatewayTraffic(node.name, (), now_seconds) if url else None
@@ -243,9 +244,9 @@ class TrafficMonitor:
         return any(view.kind == "gateway" and view.serving for view in self._node.supervisor.views())
 
     def _is_replacement_planned(self, lost: _LostAddress) -> bool:
-        """Returns whether a gateway at the same port, or an engine on any node, will take the clients once ready."""
+        """Returns whether a gateway with the same scheme and port, or an engine on any node, will take the clients."""
         if lost.is_gateway:
-            return _port_of(lost.url) == _port_of(self._gateway_url)
+            return _scheme_and_port(lost.url) == _scheme_and_port(self._gateway_url)
         if any(source.model == lost.model for source in self._engines.values()):
             return True
         return can_replace(self._roles_elsewhere(lost.model), lost.role)
@@ -296,7 +297,11 @@ class TrafficMonitor:
             traffic.outages.add(
                 model=lost.model,
                 text=causes.describe_lost_address(
-                    lost.model, lost.url, is_gateway=lost.is_gateway, is_starting=is_starting
+                    lost.model,
+                    lost.url,
+                    is_gateway=lost.is_gateway,
+                    is_starting=is_starting,
+                    gateway_url=self._gateway_url,
                 ),
                 changed_nodes=[] if is_starting else [self._node.name],
                 change_age_seconds=max(0.0, unix_seconds() - lost.at_unix_seconds),
@@ -380,9 +385,9 @@ def _base_url_of(spec: UnitSpec) -> str:
     return (spec.talk.base_url or "") if spec.talk else ""
 
 
-def _port_of(url: str) -> str:
-    """Returns the text after the URL's last colon, which is the port only if the URL ends with a port."""
-    return url.rpartition(":")[2]
+def _scheme_and_port(url: str) -> tuple[str, str]:
+    """Returns the scheme and the port of a URL that ends with its port."""
+    return url.partition(":")[0], url.rpartition(":")[2]
 
 
 def _served_name(spec: UnitSpec) -> str:
