@@ -121,6 +121,12 @@ def could_restore_api_key(found: Iterable[_Difference], status: str) -> bool:
     return status == "401" and not api_keys  # the key was replaced inside its file
 
 
+def replaced_gateway_keys(found: Iterable[_Difference]) -> list[str]:
+    """Returns the settings that named a key of the gateway, and name another file now."""
+    keys = {"gateway.api_key_file", "gateway.tls_key_file"}
+    return [each.key for each in found if each.key in keys and each.old and each.new]
+
+
 def _is_table_removed(difference: _Difference) -> bool:
     """Returns whether the difference shows that the gateway or an engine was removed."""
     is_table = difference.key == "gateway" or difference.key.endswith(".plugin")

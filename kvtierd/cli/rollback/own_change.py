@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from kvtierd.base.wording import join_names
 from kvtierd.cli.rollback.steps import OTHER_SETTINGS_HINT, Rollback
 from kvtierd.cli.rollback.store import SettingsHistoryAccess, open_settings_history
 from kvtierd.errors import SettingsError
 from kvtierd.settings.copies import read_settings_files
+from kvtierd.settings.difference import replaced_gateway_keys
 
 
 class OwnChangeTracker:
@@ -60,8 +62,19 @@ class OwnChangeTracker:
     def plan_rollback(self, store: SettingsHistoryAccess) -> Rollback:
         """Returns the rollback of this change. Raises ``KvtierError`` if there is none, or it would take back another.
 
-        With a daemon before 0.5, returns a rollback to the last good settings.
+        With a daemon before 0.5, returns a rollback to the last good settings. Also raises if the rollback would give
+        the gateway a key that was replaced, since whoever replaces one may be locking somebody out.
         """
+        way_back = self._find_way_back(store)
+        if keys := replaced_gateway_keys(way_back.preview.changed_settings):
+            raise SettingsError(
+                f"nothing was rolled back: that would bring back the earlier {join_names(keys)}",
+                hint=f"correct the settings and apply; if the old key may be valid again, run {self.rollback_command}",
+                code="rollback.old-key",
+            )
+        return way_back
+
+    def _find_way_back(self, store: SettingsHistoryAccess) -> Rollback:
         history = store.history
         if not history.recent:  # a daemon before 0.5 keeps only the settings that proved good
             return Rollback(store, last_good=True)
