@@ -152,6 +152,11 @@ STARTED_SPEC = StateFormat(
     holds="the specification that a unit was started with",
     when_lost="the unit is probed and stopped as the plan in force says",
 )
+GATEWAY_ACCESS = StateFormat(
+    "gateway-access.json",
+    holds="the address that the gateway was started with, and digests of its keys and certificate",
+    when_lost="the gateway counts as having the keys that its files hold now",
+)
 LOG_TAGS = StateFormat(
     "log-tags.json",
     holds="the tag that each engine writes before its log records",

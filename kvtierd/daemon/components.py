@@ -225,6 +225,13 @@ def _components_without_steps(parts: Wiring) -> list[Component]:
             change_notes=lambda: [parts.settings_watch.note],
         ),
         Component(
+            name="gateway-keys",
+            topic=Topic.PLAN,
+            notes=parts.gateway_keys.notes,
+            change_notes=parts.gateway_keys.notes,
+            cancel=parts.gateway_keys.job.cancel,
+        ),
+        Component(
             name="hugepages", topic=Topic.HOST, problems=lambda: node.hugepages.problem.splitlines()[:1]
         ),
         Component(

@@ -146,9 +146,10 @@ class NodeDaemon:
         self.parts.tasks.start(name, repeat(name, period_seconds, work))
 
     def _watch_files(self) -> None:
-        """Starts the periodic checks of the free space and of the settings file."""
+        """Starts the periodic checks of the free space, the settings file and the gateway's keys."""
         self._start_periodic_task("watch the free space", FILES_SECONDS, self.parts.storage.check)
         self._start_periodic_task("watch the settings file", FILES_SECONDS, self.parts.settings_watch.refresh)
+        self._start_periodic_task("watch the gateway's keys", FILES_SECONDS, self.parts.gateway_keys.refresh)
 
     def _start_log_pruning(self) -> None:
         self._start_periodic_task("prune MemCache's traces", traces.PRUNE_SECONDS, self._prune_traces)

@@ -22,6 +22,7 @@ from kvtierd.engines.identity import IdentityController
 from kvtierd.engines.multi_host import MultiHostEngines
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.compat import has_older_peers
+from kvtierd.node.gateway_keys import GatewayKeys
 from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.node.state import Node
 from kvtierd.observe.observer import Observer
@@ -55,6 +56,7 @@ class StatusCollector:
     edited_options: EditedOptions
     restart_record: RestartRecord
     settings_watch: SettingsWatch
+    gateway_keys: GatewayKeys
     multi_host: MultiHostEngines
     traffic: TrafficMonitor
     decisions: Callable[[], PolicyDecisions]

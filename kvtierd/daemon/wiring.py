@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import functools
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
 
 from kvtierd.base.events import EventLog
@@ -33,7 +33,7 @@ from kvtierd.daemon.verbs.logs import LogVerbs
 from kvtierd.daemon.verbs.policy import PolicyVerbs
 from kvtierd.daemon.verbs.service import NodeVerbs
 from kvtierd.daemon.verbs.settings_history import SettingsHistoryVerbs
-from kvtierd.doctor.gateway_precheck import gateway_refusals
+from kvtierd.doctor.gateway_precheck import gateway_refusals, replaced_file_refusals
 from kvtierd.engines.identity import IdentityController
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.load_check import LoadCheck
@@ -48,6 +48,7 @@ from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node import homes
 from kvtierd.node.access import HostAccess
 from kvtierd.node.apply import SettingsApplier
+from kvtierd.node.gateway_keys import GatewayKeys
 from kvtierd.node.joining.cluster_entry import ClusterEntry
 from kvtierd.node.planning.inputs import SOCKET_NAME
 from kvtierd.node.pool_fit import PoolFit
@@ -170,6 +171,10 @@ class Wiring:
         self.verdicts = ClientVerdicts(node, self.attempts.record, traffic)
 
         self.entry = ClusterEntry(node, self._clear_rollout_state)
+        self.gateway_keys = GatewayKeys(
+            node,
+            functools.partial(replaced_file_refusals, access.view) if access.checks_before_starts else None,
+        )
         self.applier = applier = SettingsApplier(
             node,
             pool.follow_plan,
@@ -180,6 +185,7 @@ class Wiring:
             traffic.names_lost,
             functools.partial(gateway_refusals, access.view) if access.checks_before_starts else None,
             self.entry,
+            self.gateway_keys,
             units_to_retry=self.attempts.units_to_retry,
             preview_moves=self._preview_moves,
         )
@@ -229,6 +235,7 @@ class Wiring:
             edited_options=self.edited_options,
             restart_record=self.restart_record,
             settings_watch=self.settings_watch,
+            gateway_keys=self.gateway_keys,
             multi_host=self.multi_host,
             traffic=traffic,
             decisions=policy.decisions,
@@ -264,6 +271,7 @@ class Wiring:
             choose=self._choose_spec,
             expected=self._predict_spec,
             prepare=self._prepare_start,
+            prepare_in_place=self._prepare_restart_in_place,
             around_stop=self._drain_around_stop,
             explain_crash=self._explain_crash,
             logs_client_text=self._logs_client_text,
@@ -521,12 +529,18 @@ class Wiring:
     async def _prepare_start(self, spec: UnitSpec) -> UnitSpec:
         """Prepares the unit's home and removes its markers, then returns the final specification for the start.
 
-        That has an old revision's paths, the identity of the weights and a new log tag, where these apply.
+        That has an old revision's paths, the identity of the weights and a new log tag, where these apply. A gateway's
+        keys are recorded.
         """
         await asyncio.to_thread(homes.prepare_home, self.node.settings.paths.state, spec)
         remove_markers(self.node.state_dir, spec)
+        record_keys = await self.gateway_keys.prepare_start(spec)
+        record_keys()  # at once, since no process with the old keys is left
         spec = await self.identity.prepare(self.starts.redirect(spec))
         return self.engines.log_tags.add_new_tag(spec, self._find_driver(spec.plugin or ""))
+
+    async def _prepare_restart_in_place(self, spec: UnitSpec) -> Callable[[], None]:
+        return await self.gateway_keys.prepare_start(spec)
 
     def _logs_client_text(self, spec: UnitSpec) -> bool:
         """Returns whether, by the unit's driver, the unit's output may contain text of clients."""

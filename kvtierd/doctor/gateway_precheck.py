@@ -32,9 +32,35 @@ async def gateway_refusals(
     before = earlier.unit(gateway.id) if earlier is not None else None
     if before is not None and before.digest == gateway.digest:
         return []
-    check_ids = set(CHECK_IDS)
+    return await _run_as_refusals(
+        view, settings, inventory, plan, set(CHECK_IDS), "the gateway would not start"
+    )
+
+
+async def replaced_file_refusals(
+    view: HostView, settings: Settings, inventory: Inventory, plan: NodePlan, has_new_certificate: bool
+) -> list[Refusal]:
+    """Returns why a running gateway must not be restarted with its present keys and certificate.
+
+    Only a new certificate is checked, so that an expired one does not keep an old API key valid.
+    """
+    check_ids = {"gateway.files", "gateway.certificate"} if has_new_certificate else {"gateway.files"}
+    outcome = "the gateway keeps the keys that it runs with"
+    refusals = await _run_as_refusals(view, settings, inventory, plan, check_ids, outcome)
+    return refusals[:1]  # an empty certificate fails both checks
+
+
+async def _run_as_refusals(
+    view: HostView,
+    settings: Settings,
+    inventory: Inventory,
+    plan: NodePlan,
+    check_ids: set[str],
+    outcome: str,
+) -> list[Refusal]:
+    """Runs these checks of the gateway, and returns a refusal that begins with ``outcome`` for each that fails."""
     if settings.gateway is not None and is_sandboxed(view):
-        check_ids -= _checks_of_private_paths(settings.gateway)
+        check_ids = check_ids - _checks_of_private_paths(settings.gateway)
 
     async def known_inventory() -> Inventory:
         return inventory
@@ -49,7 +75,7 @@ async def gateway_refusals(
     return [
         Refusal(
             code=result.check.id,
-            message=f"the gateway would not start: {result.outcome.found}",
+            message=f"{outcome}: {result.outcome.found}",
             hint=result.outcome.fix or result.check.fix,
         )
         for result in results

@@ -24,6 +24,7 @@ from kvtierd.errors import ClusterError, KvtierError, PlanError
 from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.node.ceilings import running_ceilings
 from kvtierd.node.compat import has_recorded_settings
+from kvtierd.node.gateway_keys import GatewayChange, GatewayKeys
 from kvtierd.node.gateway_model import refuse_gateway_without_engines
 from kvtierd.node.host_setup import (
     check_host,
@@ -64,7 +65,7 @@ from kvtierd.units.unit_state import UnitState
 # Must list every ``UnitKind`` of ``plan.model``: ``queue_changed_restarts`` looks each unit's kind up here.
 STOP_ORDER = ("engine", "gateway", "pool", "meta", "endpoint")
 HALT_CHECK_SECONDS = 10.0
-EDITED = "edited"  # stands in for the digest of an engine whose ``config`` file has changed
+EDITED = "edited"  # stands in for the digest of a unit whose ``config`` file or key has changed
 
 WhyHalted = Callable[[Settings, NodePlan, list[str]], Awaitable[dict[str, str]]]
 PreviewMoves = Callable[[Settings, NodePlan], tuple[dict[str, str], list[str]]]
@@ -82,6 +83,7 @@ class _CandidatePlan:
     revision: SettingsSnapshot
     edited: Collection[str] = ()  # the engines to restart for their ``config`` files
     retried: Collection[str] = ()  # the failed units to start again
+    gateway: GatewayChange = dataclasses.field(default_factory=GatewayChange)
 
     @property
     def inventory_gaps(self) -> int:
@@ -103,6 +105,7 @@ class SettingsApplier:
         units_to_retry: Returns the units that have failed with what they never served with.
         entry: Checks a change of ``[cluster]``, and keeps it out of the plan while the daemon has the old values.
         preview_moves: Returns why engines that trade ports or devices would be deadlocked, by unit, and notes on order.
+        gateway_keys: Knows what the running gateway was started with.
 
     Attributes:
         seen_dies: How many NPUs the last attempt found; ``None`` before the first, and in emulation.
@@ -119,11 +122,13 @@ class SettingsApplier:
         names_lost: Callable[[NodePlan, Mapping[str, Collection[str]]], list[str]] = lambda *_: [],
         change_refusals: ChangeRefusals | None = None,
         entry: ClusterEntry | None = None,
+        gateway_keys: GatewayKeys | None = None,
         units_to_retry: Callable[[], Collection[str]] = tuple,
         preview_moves: PreviewMoves = lambda *_: ({}, []),
     ) -> None:
         self._units_to_retry = units_to_retry
         self._preview_moves = preview_moves
+        self._gateway_keys = gateway_keys
         self._names_lost = names_lost
         self._change_refusals = change_refusals
         self._entry = entry or ClusterEntry(node)
@@ -202,7 +207,8 @@ class SettingsApplier:
         ``is_first``: the daemon has just started, so its fallback, if any, is read in place of the file.
 
         Raises:
-            KvtierError: the settings are wrong, the plan is refused, or applying it failed.
+            KvtierError: the settings are wrong, the plan is refused, or applying it failed. Also if there was nothing
+                to bring but an invalid key or certificate.
         """
         async with self._reload_lock:
             node = self.node
@@ -224,8 +230,10 @@ class SettingsApplier:
                 )
                 if restart_changed:
                     new = await self._with_extra_restarts(new)
+                new = await self._with_gateway_change(new)
                 reply = await self._check_and_apply(new, restart_changed=restart_changed)
         if restart_changed:
+            _raise_if_only_invalid_keys(new.gateway, reply)
             await self._add_halted_restarts(new, reply)
         return reply
 
@@ -242,11 +250,13 @@ class SettingsApplier:
                 changed = diff_settings(self.node.settings, settings)
                 return pb.ReloadReply(changed_settings=setting_messages(changed), dry_run=True)
             new = await self._make_candidate(settings, plugins, None, restart_changed=True)
-            new = await self._with_extra_restarts(new)
+            new = await self._with_gateway_change(await self._with_extra_restarts(new))
             await self._check_candidate(new, restart_changed=True)
             files = await asyncio.to_thread(sync_files, new.plan.files, dry_run=True)
             reply = self._describe_change(new, files)
             reply.dry_run = True
+        if not copies:
+            _raise_if_only_invalid_keys(new.gateway, reply)
         await self._add_halted_restarts(new, reply)
         return reply
 
@@ -587,6 +597,13 @@ class SettingsApplier:
         edited = await self._with_edited_options(new.plan) if self._with_edited_options else ()
         return dataclasses.replace(new, edited=edited, retried=self._units_to_retry())
 
+    async def _with_gateway_change(self, new: _CandidatePlan) -> _CandidatePlan:
+        """Returns ``new`` with what it, and replaced key files, change for the gateway's clients."""
+        if self._gateway_keys is None:
+            return new
+        change = await self._gateway_keys.compare(new.settings, new.inventory, new.plan)
+        return dataclasses.replace(new, gateway=change)
+
     def _is_plan_made_from(self, settings: Settings, snapshot: SettingsSnapshot) -> bool:
         """Returns whether the plan in force, which an earlier daemon may have stored, was made from these settings."""
         node = self.node
@@ -615,13 +632,16 @@ class SettingsApplier:
     async def _check_candidate(self, new: _CandidatePlan, *, restart_changed: bool) -> None:
         """Raises if the plan has refusals, does not fit the host or the cluster, or would break running units.
 
-        Once a plan is accepted, doctor's refusals and a gateway left without engines raise too.
+        Once a plan is accepted, doctor's refusals and a gateway left without engines raise too. So do invalid keys, if
+        the gateway is to restart for its settings.
         """
         plan = new.plan
         refusals = list(plan.refusals)
         # Not for the first plan: at a boot the other units must start, and each unit reports what it lacks.
         if self.has_accepted_plan and self._change_refusals is not None:
             refusals += await self._change_refusals(new.settings, new.inventory, plan, self.node.plan)
+        if not refusals and restart_changed and self._is_gateway_stale(plan):
+            refusals += new.gateway.refusals
         if refusals:
             raise PlanError(
                 "the plan is refused: " + redact("; ".join(r.message for r in refusals)),
@@ -632,6 +652,11 @@ class SettingsApplier:
         await self._entry.check_change(new.settings, plan)
         self._refuse_breakage(new.settings, plan, restart_changed=restart_changed)
         refuse_gateway_without_engines(self.node, new.settings)
+
+    def _is_gateway_stale(self, plan: NodePlan) -> bool:
+        """Returns whether a gateway runs with other settings than the plan's."""
+        running = self.node.supervisor.running_digests()
+        return any(u.kind == "gateway" and not u.accepts(running.get(u.id, u.digest)) for u in plan.units)
 
     def _running_pool(self) -> PoolPlan | None:
         """Returns the pool of the plan in force, or ``None`` if no member of the pool runs on this node."""
@@ -654,15 +679,16 @@ class SettingsApplier:
         return running
 
     def _describe_change(self, new: _CandidatePlan, changed_files: list[str]) -> pb.ReloadReply:
-        """Returns the changes that ``new`` brings. A running engine whose ``config`` file was edited counts as stale."""
+        """Returns the changes that ``new`` brings. A running unit with a new ``config`` file or key counts as stale."""
         running = self._running_digests(new.plan)
         edited = sorted(running.keys() & new.edited)
+        with_new_keys = running.keys() & new.gateway.restarts
         reply = describe_change(
             self.node,
             new.settings,
             new.plan,
             new.revision,
-            running=running | dict.fromkeys(edited, EDITED),
+            running=running | dict.fromkeys([*edited, *with_new_keys], EDITED),
             files=changed_files,
             workers=self._workers(),
             retried=new.retried,
@@ -673,6 +699,9 @@ class SettingsApplier:
             pb.WaitingRestart(unit=unit, why=why) for unit, why in deadlocks.items()
         )
         reply.notes.extend(order_notes)
+        reply.changed_down_units.extend({*new.gateway.restarts} - with_new_keys - {*reply.changed_down_units})
+        reply.notes.extend(new.gateway.notes)
+        reply.failing_requests.extend(new.gateway.failing_requests)
         reply.lost_names.extend(self._names_lost(new.plan, new.revision.served_names))
         reply.notes.extend(filter(None, [self.node.membership.describe_pending_change(new.settings)]))
         return reply
@@ -771,7 +800,7 @@ class SettingsApplier:
             if view is not None and view.state in {UnitState.BACKOFF, UnitState.FAILED}:
                 node.supervisor.request_start(view.id)
         if restart_changed:
-            self.queue_changed_restarts(plan, new.edited)
+            self.queue_changed_restarts(plan, {*new.edited, *new.gateway.restarts})
         else:
             for unit in following:
                 node.queue_restart(Restart(unit, "settings", "[cluster] or the node's name has changed"))
@@ -795,7 +824,7 @@ class SettingsApplier:
     def queue_changed_restarts(self, plan: NodePlan, edited: Collection[str] = ()) -> None:
         """Queues a restart of each unit that runs, or was last started, with other settings than the plan's.
 
-        The ``edited`` engines count too. Restarts are urgent for members that the new pool cannot join, and for an
+        The ``edited`` units count too. Restarts are urgent for members that the new pool cannot join, and for an
         engine whose new group needs its memory.
 
         The waiting restart of a unit whose change was reverted is withdrawn.
@@ -833,6 +862,23 @@ class SettingsApplier:
         group = next(unit.group for unit in plan.units if unit.id == unit_id)
         others = [self.node.view(u.id) for u in plan.units if group and u.group == group and u.id != unit_id]
         return bool(others) and all(view is None or view.instance is None for view in others)
+
+
+def _raise_if_only_invalid_keys(gateway: GatewayChange, reply: pb.ReloadReply) -> None:
+    """Raises ``PlanError`` if the gateway's replaced files are invalid, and an apply has nothing else to do.
+
+    Beside other changes they are only a note, so that they hold up no repair of another unit.
+    """
+    units = (
+        reply.stale_units,
+        reply.new_units,
+        reply.removed_units,
+        reply.changed_down_units,
+        reply.not_serving,
+    )
+    if gateway.refusals and not any((*units, reply.changed_settings, reply.changed_files)):
+        refusal = gateway.refusals[0]
+        raise PlanError(refusal.message, hint=refusal.hint, code="gateway.invalid-keys")
 
 
 def _planner_versions(plugins: PluginSet) -> str:

@@ -18,7 +18,7 @@ from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitKind, UnitSpec
 from kvtierd.units.backend import UnitBackend, UnitProcess
 from kvtierd.units.lifecycle import advance, start_deadline
-from kvtierd.units.reconcile.executor import AroundStop, UnitExecutor
+from kvtierd.units.reconcile.executor import AroundStop, PrepareInPlace, UnitExecutor
 from kvtierd.units.reconcile.managed_unit import ManagedUnit
 from kvtierd.units.reconcile.prober import Prober
 from kvtierd.units.reconcile.problems import UnitProblems
@@ -63,6 +63,7 @@ class Supervisor:
         choose: Called first at each start, and returns the planned specification or an older one to start instead.
         expected: Returns what ``choose`` is likely to return, for the start precondition and the check of ports.
         prepare: Called before each start of a unit, and returns what to start; ``None``: there is nothing to prepare.
+        prepare_in_place: Called before each restart in place, and returns what to call if the new server takes over.
         around_stop: Entered before each stop signal, and left when the unit has ended. A kill does not pass it.
         explain_crash: Called with an ended run and its last lines; returns the first error of its crash, or "".
         logs_client_text: Whether clients can write into a unit's output once the unit answers.
@@ -81,6 +82,7 @@ class Supervisor:
         choose: Callable[[UnitSpec], Awaitable[UnitSpec]] | None = None,
         expected: Callable[[UnitSpec], UnitSpec] = lambda spec: spec,
         prepare: Callable[[UnitSpec], Awaitable[UnitSpec]] | None = None,
+        prepare_in_place: PrepareInPlace | None = None,
         around_stop: AroundStop = lambda _spec: contextlib.nullcontext(),
         explain_crash: ExplainCrash | None = None,
         logs_client_text: Callable[[UnitSpec], bool] = lambda _spec: False,
@@ -134,6 +136,7 @@ class Supervisor:
             emit=self._emit_event,
             choose=choose,
             prepare=prepare,
+            prepare_in_place=prepare_in_place,
             around_stop=around_stop,
         )
         self._views = ViewBuilder(problems=self._problems, intents=self._intents, clock=self._clock)

@@ -83,9 +83,14 @@ def test_a_gateway_that_fails_to_restart_or_is_left_to_nobody_is_taken_back_befo
             )
         node.settings.write_text(good)
 
-        (garbage := node.directory / "garbage.pem").write_text("no certificate")
-        bad_tls = {"tls_cert_file": str(garbage), "tls_key_file": str(garbage)}
-        for gateway, why in [(bad_tls, "keeps its old settings"), ({"nodes": ["other"]}, "was removed")]:
+        # It passes the check that SMG is installed, and then does not run the launcher.
+        (python := node.directory / "python").write_text('#!/bin/sh\ncase "$*" in *run_smg*) exit 1;; esac\n')
+        python.chmod(0o755)
+        mistakes = [
+            ({"python": str(python)}, "keeps its old settings"),
+            ({"nodes": ["other"]}, "was removed"),
+        ]
+        for gateway, why in mistakes:
             node.configure({"gateway": gateway})
             done = node.kvtierctl(
                 "apply", "--wait", "--rollback", "--window", "0", "--timeout", "90", "--json"

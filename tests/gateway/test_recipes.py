@@ -110,7 +110,8 @@ def wait_for_roles(lab, roles):
 def test_every_block_of_the_page_is_run():
     marks = re.findall(r"<!-- tested: (\S+) -->", PAGE)
     on_real_ranks = Path(__file__).parents[1] / "engines" / "test_rank_routing.py"
-    tests = Path(__file__).read_text() + on_real_ranks.read_text()
+    files = (Path(__file__), Path(__file__).with_name("test_replaced_keys.py"), on_real_ranks)
+    tests = "".join(file.read_text() for file in files)
     assert set(marks) == set(re.findall(r'\bfollow\("([\w-]+)"', tests))
     assert "```" not in re.sub(r"<!-- tested: \S+ -->\n(```\w+\n[^`]*```\n)+", "", PAGE)
 

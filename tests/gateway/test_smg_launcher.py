@@ -21,6 +21,7 @@ from kvtierd.base.liveness import is_running
 from kvtierd.errors import UnitError
 from kvtierd.gateway import client
 from kvtierd.workload.demo import free_ports
+from tests.support.certificates import write_server_certificate
 from tests.support.smg_lab import DRIVER, END
 from tests.support.waiting import wait_until
 
@@ -204,9 +205,7 @@ def test_which_routes_need_no_key(gateway) -> None:
 
 
 def test_https_and_a_broken_certificate(gateway) -> None:
-    cert, key = f"{gateway.root}/cert.pem", f"{gateway.root}/key.pem"
-    command = ["openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=localhost"]
-    subprocess.run([*command, "-keyout", key, "-out", cert], check=True, capture_output=True)
+    cert, key = map(str, write_server_certificate(Path(gateway.root, "server")))
     gateway.tls = ssl.create_default_context(cafile=cert)
     gateway.start(tls_cert_file=cert, tls_key_file=key)
     gateway.restart()

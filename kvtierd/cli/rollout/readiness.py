@@ -5,7 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Collection
 
-from kvtierd.base.wording import join_names, state_sentence
+from kvtierd.base.wording import OLD_PROCESS_SERVES, join_names, state_sentence
 from kvtierd.cli import compat
 from kvtierd.cli.rollout.verdict import CLIENTS_CHECK, RolloutCheck, RolloutResult
 from kvtierd.control.v1 import control_pb2 as pb
@@ -107,7 +107,8 @@ def _needs_restart(unit: pb.Unit, old: pb.Unit, change: pb.ReloadReply) -> bool:
 
 def _has_failed_in_place(unit: pb.Unit, now: pb.StatusReply) -> bool:
     """Returns whether a gateway's restart has ended while the old server goes on. Nothing retries that restart."""
-    is_old_server = unit.kind == "gateway" and unit.state == "degraded" and unit.stale
+    is_outdated = unit.stale or OLD_PROCESS_SERVES in unit.reason  # a replaced key does not make it stale
+    is_old_server = unit.kind == "gateway" and unit.state == "degraded" and is_outdated
     return is_old_server and unit.id not in now.pending_restarts
 
 

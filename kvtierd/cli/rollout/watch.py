@@ -284,7 +284,8 @@ class RolloutWatch:
                 continue
             detail = f"{unit} has served clients, and now nearly all get {status}"
             if could_restore_api_key(self._change.changed_settings, status):
-                self.key_warning = f"{detail}; give them the key, or run kvtierctl rollback"
+                way_back = ", or run kvtierctl rollback" if self._change.changed_settings else ""
+                self.key_warning = f"{detail}; give them the key{way_back}"
                 continue
             checks.append(RolloutCheck(CLIENTS_CHECK, RolloutResult.FAIL, detail))
             if unit != GATEWAY:

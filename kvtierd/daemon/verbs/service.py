@@ -128,11 +128,12 @@ class NodeVerbs:
 
     @verb("Status")
     async def status(self) -> pb.StatusReply:
-        """Refreshes the units' last lines and the check of the settings file, and returns the node's status."""
+        """Refreshes the units' last lines and the checks of edited files, and returns the node's status."""
         await asyncio.gather(
             self._node.supervisor.refresh_lines(),
             self._status.settings_watch.refresh(),
             self._status.edited_options.refresh(),
+            self._status.gateway_keys.refresh(),
         )
         return status_message(self._status.read())
 

@@ -112,7 +112,7 @@ def _api_key_problem(context: CheckContext, path: str) -> str:
     "certificate",
     title="Gateway certificate",
     why="Clients reject an expired certificate, and HTTPS does not work with the key of another one.",
-    fix="replace [gateway] tls_cert_file and tls_key_file, then run kvtierctl restart gateway",
+    fix="replace [gateway] tls_cert_file and tls_key_file, then run kvtierctl apply",
 )
 async def check_certificate(context: CheckContext) -> Outcome:
     """The certificate matches its key and is valid for 30 more days.

@@ -127,13 +127,18 @@ def _served_name_and_role(worker: Worker) -> tuple[str, str]:
 
 
 def _describe_gateway_outage(before: NodePlan, after: NodePlan, restarted: set[str]) -> list[str]:
-    """Returns one sentence if the change closes the gateway's port, for good or during a restart; else none."""
+    """Returns one sentence if the change closes the gateway's port, for good or during a restart; else none.
+
+    ``gateway_access`` describes a gateway that moves to another port.
+    """
     old = next((unit for unit in before.units if unit.kind == "gateway"), None)
     if old is None:
         return []
     new = after.unit(old.id)
-    if new is None or new.ports[:1] != old.ports[:1]:
+    if new is None:
         return [f"all that come to port {old.ports[0]}, where no gateway will listen any more"]
+    if new.ports[:1] != old.ports[:1]:
+        return []
     # A restart in place keeps all sockets, that of the metrics too.
     keeps_sockets = _addresses_and_ports(before, old.id) == _addresses_and_ports(after, old.id)
     if old.id in restarted and not (keeps_sockets and can_restart_in_place(old, new)):

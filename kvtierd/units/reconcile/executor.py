@@ -30,6 +30,7 @@ from kvtierd.units.unit_state import (
 
 MAX_CONCURRENT_STARTS = 4
 AroundStop = Callable[[UnitSpec], AbstractAsyncContextManager[None]]
+PrepareInPlace = Callable[[UnitSpec], Awaitable[Callable[[], None]]]
 FATAL_CODES = frozenset({"unit.exec", "engine.weights-changing"})  # a start is not tried again after these
 
 _log = structlog.get_logger(__name__)
@@ -57,6 +58,7 @@ class UnitExecutor:
         emit: Callable[[str, LifecycleEvent], None],
         choose: Callable[[UnitSpec], Awaitable[UnitSpec]] | None,
         prepare: Callable[[UnitSpec], Awaitable[UnitSpec]] | None,
+        prepare_in_place: PrepareInPlace | None,
         around_stop: AroundStop,
     ) -> None:
         self._backend = backend
@@ -70,6 +72,7 @@ class UnitExecutor:
         self._emit = emit
         self._choose = choose
         self._prepare = prepare
+        self._prepare_in_place = prepare_in_place
         self._around_stop = around_stop
         self._start_slots = asyncio.Semaphore(MAX_CONCURRENT_STARTS)
 
@@ -195,6 +198,7 @@ class UnitExecutor:
         and then reads the status to learn how it went. So the status is set here, and not in the next pass.
         """
         try:
+            on_replaced = await self._prepare_in_place(spec) if self._prepare_in_place else lambda: None
             replaced = await restart_in_place(spec, process.pid)
         except UnitError as error:
             self._set_restart_error(managed, spec, error.message)
@@ -208,6 +212,7 @@ class UnitExecutor:
                 managed.restart_requested = reason
                 managed.in_place_declined = True  # until ``execute`` starts a new process
                 return
+            on_replaced()
             managed.started_for = spec.digest
             self._set_started_spec(managed, spec)
             # After ``_set_started_spec``: this gives the same process the digest of the new ``started_spec``.

@@ -24,6 +24,7 @@ from kvtierd.daemon.verbs.service import NodeVerbs
 from kvtierd.engines.identity import IdentityController
 from kvtierd.engines.multi_host import MultiHostEngines
 from kvtierd.gateway.membership import GatewayMembership
+from kvtierd.node.gateway_keys import GatewayKeys
 from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.observe.observer import Observer
 from kvtierd.observe.snapshot import Snapshot
@@ -73,6 +74,7 @@ class ServerDriver:
             edited_options=mock_of(EditedOptions),
             restart_record=RestartRecord(self.node, print),
             settings_watch=SettingsWatch(self.node),
+            gateway_keys=GatewayKeys(self.node),
             multi_host=mock_of(MultiHostEngines, other_parts=lambda _: {}),
             traffic=mock_of(TrafficMonitor, table=list, outages=list),
             decisions=PolicyDecisions,

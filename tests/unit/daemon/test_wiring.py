@@ -20,7 +20,7 @@ from kvtierd.units.backend import UnitBackend
 from kvtierd.units.backend_choice import BackendChoice
 from tests.support.mentions import raises_code
 from tests.support.mocks import mock_of
-from tests.support.node_lab import join_cluster
+from tests.support.node_lab import join_cluster, unit_spec
 
 PLAN = NodePlan(node="a", master="a", series="emulated")
 PEERS = [{"name": name, "address": f"10.0.0.{number}"} for number, name in enumerate("abc", 1)]
@@ -43,6 +43,19 @@ def started(monkeypatch):
 
 def test_it_implements_every_rpc(tmp_path):
     assert set(make_daemon(tmp_path).parts.handlers) == set(SERVICE.methods_by_name)
+
+
+async def test_heartbeats_say_nothing_of_the_gateways_key(tmp_path):
+    key_file = tmp_path / "gateway.key"
+    daemon = make_daemon(tmp_path, gateway={"api_key_file": str(key_file)})
+    daemon.node.set_plan(PLAN)
+    facts = []
+    for key in ("first", "second"):
+        key_file.write_text(key * 8)
+        record_keys = await daemon.parts.gateway_keys.prepare_start(unit_spec("kvtier-gateway-main"))
+        record_keys()
+        facts.append(daemon.parts.facts())
+    assert facts[0] == facts[1]
 
 
 async def test_a_standalone_node_joins_nothing(tmp_path, started):

@@ -110,5 +110,4 @@ def test_a_gateway_costs_requests_only_if_its_port_closes():
     one = {A: "chat"}
     assert cost(plan(one), plan(one, gateway={"argv": ("new",)})) == []
     assert cost(plan(one), plan(one, gateway={"user": "other"})) == [Mentions("closes its port")]
-    assert cost(plan(one), plan(one, gateway={"ports": (90, 81)})) == [Mentions("port 80")]
     assert cost(plan(one), plan(one, gateway=None)) == [Mentions("port 80")]
