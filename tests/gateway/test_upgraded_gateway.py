@@ -48,11 +48,16 @@ def test_status_names_a_launcher_without_placeholders_until_it_is_replaced(versi
 def test_a_gateway_of_0_5_keeps_routing_and_takes_route_to_ranks_in_place(tmp_path):
     require_mount_namespace("0.5.0")
     node = UpgradedNode(unpack("0.5.0", tmp_path / "release"), tmp_path)
-    node.configure({"gateway": {}})
+    (key_file := node.directory / "gateway.key").write_text(key := "a-key-" * 4)
+    key_file.chmod(0o600)
+    node.configure({"gateway": {"api_key_file": str(key_file)}})
     url = f"http://127.0.0.1:{node.read_settings()['gateway']['port']}"
+    headers = {"Authorization": f"Bearer {key}"}
     with node:
         wait_for_workers(node, 1)
-        with Load(url, {"hi": ask(url, "hi").text}) as load:
+        load = Load(url, {"hi": ask(url, "hi", headers=headers).text})
+        load.headers = headers
+        with load:
             node.upgrade()
             wait_for_workers(node, 1)
             first_server = smg_process(node)
