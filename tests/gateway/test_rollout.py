@@ -15,6 +15,7 @@ from tests.cluster.spanning_plugin import MODULE
 from tests.e2e.model_files import write_model
 from tests.gateway.ansible_lab import ANSIBLE, PLAYBOOKS, ansible_environment, needs_ansible, write_inventory
 from tests.support.cluster_lab import STATIC, Cluster
+from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import reference_texts
 from tests.support.netns_lab import NetLab, why_not
 from tests.support.nodes import from_toml, merge, to_toml
@@ -172,6 +173,28 @@ def test_the_first_host_is_restored_and_no_other_is_touched(lab, tmp_path, args,
     assert why in why_stopped(output)
     assert ('"rollback": {' in output) == (verdict == "bad")
     assert {name for name, _ in pids.items() - engine_pids(lab).items()} == ({"a"} if verdict else set())
+    assert_clean(lab)
+
+
+def test_only_the_operator_goes_back_to_an_earlier_key_file(lab, tmp_path):
+    node = lab["a"]
+    without_gateway = node.settings.read_text()
+    for name in ("old.key", "new.key"):
+        (tmp_path / name).write_text(name * 4)
+        (tmp_path / name).chmod(0o600)
+    node.configure({"gateway": {"nodes": ["a"], "api_key_file": tmp_path / "old.key"}})
+    kvtierctl(node, "apply", "--wait", "--window", "0")
+    old = node.settings.read_text()
+    new = with_engine(old.replace("old.key", "new.key"), env={"PYTHONMALLOC": "jemalloc"})
+
+    code, output = roll_out(lab, tmp_path, {"a": new})
+    assert (code, node.settings.read_text()) == (2, new)
+    assert "nothing was taken back: that would restore gateway.api_key_file" in output
+
+    assert (play("rollback.yml", [node], tmp_path)[0], node.settings.read_text()) == (0, old)
+    node.settings.write_text(without_gateway)
+    kvtierctl(node, "apply")
+    lab.wait_well()
     assert_clean(lab)
 
 

@@ -12,6 +12,7 @@ from ansible.module_utils.kvtierd_record import Record, RolloutError, read_file,
 
 MAX_RESTART_SECONDS = 3600  # the limit of restart --wait
 POLL_SECONDS = 5
+GATEWAY_KEY_SETTINGS = {"gateway.api_key_file", "gateway.tls_key_file"}
 ONLY_READINESS = ["--window", "0"]
 
 
@@ -153,6 +154,11 @@ class Host:
             options = ["--rollback"]
         report = self._apply(options)
         result = {"changed": report["verdict"] != "unchanged", "report": report}
+        result["replaced_keys"] = [
+            setting["key"]
+            for setting in report.get("changed_settings", [])
+            if setting["key"] in GATEWAY_KEY_SETTINGS and setting["old"] and setting["new"]
+        ]
         if report["verdict"] not in accept:
             result.update(failed=True, msg=f"The verdict is {report['verdict']}. {report['why']}")
         elif new_files and report.get("pool_pending"):
@@ -167,8 +173,14 @@ class Host:
         self._record.mark_reached_all_hosts()
         return {}
 
-    def restore(self) -> dict:
+    def restore(self, replaced_keys: list[str]) -> dict:
         """Restores files and links. ``pids`` in the result are the runs that have the wrong weights now."""
+        if replaced_keys:  # whoever replaces a key may be locking somebody out
+            raise RolloutError(
+                f"The change has failed, and nothing was taken back: that would restore {' and '.join(replaced_keys)}."
+                " If the old key may be valid again, run rollback.yml."
+                f" Or correct the settings, apply them, and remove {self._record.marker}."
+            )
         self._record.restore()
         old_pids = self._record.latest.old_pids
         pids = {unit: pid for unit, pid in self._pids(old_pids).items() if not pid or pid != old_pids[unit]}

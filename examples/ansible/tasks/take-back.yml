@@ -2,6 +2,8 @@
 - name: Restore the settings and links
   kvtierd_host:
     step: restore
+    given:
+      replaced_keys: "{{ applied.replaced_keys | default([]) }}"  # none in rollback.yml, which an operator asks for
   register: restored
 
 - name: Restart the engines with the old weights
