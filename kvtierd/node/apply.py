@@ -796,8 +796,12 @@ class SettingsApplier:
                 f" {pluralize(len(plan.units), 'unit')}, {changed} changed",
             )
         for view in map(node.view, reply.changed_down_units):
-            # The delay, or giving up, was for the old settings or for a cause that the operator has removed.
-            if view is not None and view.state in {UnitState.BACKOFF, UnitState.FAILED}:
+            if view is not None and view.state is UnitState.BACKOFF:  # the delay was for the old settings
+                node.supervisor.request_start(view.id)
+        for view in map(node.view, new.retried):
+            # Asked again: a stop that came while the plan was made must stay.
+            is_down = view is not None and view.state in {UnitState.BACKOFF, UnitState.FAILED}
+            if view is not None and is_down and plan.unit(view.id) is not None:
                 node.supervisor.request_start(view.id)
         if restart_changed:
             self.queue_changed_restarts(plan, {*new.edited, *new.gateway.restarts})

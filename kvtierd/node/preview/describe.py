@@ -61,11 +61,13 @@ def describe_change(
         running: The digests of the running units, without the differences from ``plan`` that need no restart.
         files: The generated files that change.
         workers: The engines of all nodes, as the gateways see them now.
-        retried: The units that are down by an earlier change, and count as changed again.
+        retried: The units that are down by an earlier change, and start again. Beside a change of other units they do
+            not count as changed, or a verdict would blame that change for them.
     """
     changes = _compare_with_plan_in_force(node, settings, plan, running)
-    down = {*changes.changed_down_units, *retried} - running.keys()
-    changes = dataclasses.replace(changes, changed_down_units=[u.id for u in plan.units if u.id in down])
+    if retried and _brings_nothing_new(node, plan, changes):
+        down = [unit.id for unit in plan.units if unit.id in retried and unit.id not in running]
+        changes = dataclasses.replace(changes, changed_down_units=down)
     actual_digests = node.supervisor.running_digests()
     differences = node.applied.differences(revision, actual_digests)
     renamed = renamed_engines(node.applied.served_names(actual_digests), revision.served_names)
@@ -96,6 +98,13 @@ def describe_change(
         notes=notes,
         known_notes=[note.message for note in plan.notes if node.plan and note in node.plan.notes],
     )
+
+
+def _brings_nothing_new(node: Node, plan: NodePlan, changes: PlanChanges) -> bool:
+    """Returns whether the units' plan is the one in force, and only halted restarts are left to do."""
+    digests_before = [unit.digest for unit in node.plan.units] if node.plan else []
+    halted = {restart.unit for restart in node.restarts.pending() if restart.is_held_by_failure}
+    return [unit.digest for unit in plan.units] == digests_before and halted.issuperset(changes.stale_units)
 
 
 def _compare_with_plan_in_force(
