@@ -13,7 +13,7 @@ from kvtierd.engines.l3_switch import CALL_SECONDS, L3SwitchResult, l3_switch_ca
 from kvtierd.engines.scraper import EngineScraper
 from kvtierd.errors import StateError, UnitError
 from kvtierd.node.state import Node
-from kvtierd.node.stores.detached_engines import OPERATOR, WEIGHTS_GUARD
+from kvtierd.node.stores.detached_engines import OPERATOR, POLICY, WEIGHTS_GUARD
 from kvtierd.node.stores.identities import IdentityStore
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.model import HttpCall, UnitSpec
@@ -42,6 +42,17 @@ class L3Control:
         self._identities = identities
         self._has_replaced_weights = has_replaced_weights
         self._locks: dict[str, asyncio.Lock] = {}
+
+    def problems(self) -> list[str]:
+        """Returns a problem for each running engine whose L3 a rule has detached. What an operator detached is none."""
+        detached = self._node.detached
+        running = [view for view in self._node.supervisor.views() if view.pid is not None]
+        return [
+            f"{view.id} runs without L3, which a rule has detached; kvtierctl why names the cause,"
+            f" and kvtierctl l3 attach {unit_name(view.id)} joins the pool anew"
+            for view in running
+            if detached.is_detached(view.id, view.instance) and detached.detached_by(view.id) == POLICY
+        ]
 
     async def switch(
         self, unit: str, *, on: bool, wait_seconds: float, by: str = OPERATOR

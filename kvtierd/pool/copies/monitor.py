@@ -13,14 +13,13 @@ from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.wording import join_names, unit_name
 from kvtierd.memcache.rest_replies import PROVIDER
 from kvtierd.node.state import Node
-from kvtierd.node.stores.detached_engines import POLICY
 from kvtierd.plan.model import NodePlan
+from kvtierd.pool.copies.held_memory import HeldMemory
 from kvtierd.pool.copies.window import CopyCounts, CopyWindow
 from kvtierd.pool.endpoint_status import EndpointClient
 from kvtierd.pool.link import PoolLink
 
 SAMPLE_SECONDS = 1.0
-LAYERWISE_LEASE_SECONDS = 300.0  # vllm-ascend's
 CHECK_LINKS = "kvtierctl doctor --only network checks the cards' links"
 
 
@@ -30,14 +29,6 @@ class _Copies(NamedTuple):
     kind: Literal["saves", "loads"]
     client: str
     source: int | str | None
-
-
-class _HeldMemory(NamedTuple):
-    """MemCache frees the memory of a failed save only when its lease ends, or with its MetaService."""
-
-    meta_instance: str | None = None
-    failed_keys: int = 0
-    until_seconds: float = -math.inf
 
 
 class CopyMonitor:
@@ -54,7 +45,7 @@ class CopyMonitor:
         self._windows: dict[_Copies, CopyWindow] = {}
         self._failing: list[_Copies] = []
         self._providers: set[int] = set()
-        self._held = _HeldMemory()
+        self._held = HeldMemory()
         self._sampled_seconds = -math.inf
 
     @property
@@ -79,43 +70,26 @@ class CopyMonitor:
             self._windows[copies].record(totals, now)
         was_failing = self.is_failing
         self._failing = [copies for copies, window in self._windows.items() if window.is_failing]
-        self._record_held_memory(now)
+        if self._pool.status is not None:
+            failed_keys = sum(row.failed_writes for row in self._failing_savers() if row.layerwise)
+            self._held.record(failed_keys, self._pool.status.meta_instance, now)
         if self.is_failing and not was_failing:
             self._node.events.add("error", "tier.copies-fail", self._describe_failing_copies())
 
     def problems(self) -> list[str]:
-        """Returns a problem for failing copies or the memory that they still hold, and for each L3 that a rule detached."""
-        problems = []
+        """Returns a problem for failing copies, or else for the memory that they still hold."""
         if self.is_failing:
-            problems.append(self._describe_failing_copies())
-        elif self._is_memory_held():
-            membership = self._node.membership
-            place = f" on {membership.master}" if membership.is_clustered else ""
-            problems.append(
-                "failed layer-wise saves hold the pool's memory for up to five minutes, so it may keep few blocks;"
-                f" kvtierctl restart meta{place} frees that memory at once"
-            )
-        detached = self._node.detached
-        for view in self._node.supervisor.views():
-            is_detached = view.pid is not None and detached.is_detached(view.id, view.instance)
-            if is_detached and detached.detached_by(view.id) == POLICY:
-                problems.append(
-                    f"{view.id} runs without L3, which a rule has detached (kvtierctl why); {CHECK_LINKS},"
-                    f" and kvtierctl l3 attach {unit_name(view.id)} joins the pool anew"
-                )
-        return problems
-
-    def _record_held_memory(self, now_seconds: float) -> None:
-        """Notes each further failure of a layer-wise client whose saves keep failing. Other leases last only 10 s."""
+            return [self._describe_failing_copies()]
         status = self._pool.status
-        failed_keys = sum(row.failed_writes for row in self._failing_savers() if row.layerwise)
-        if status is not None and failed_keys and failed_keys != self._held.failed_keys:
-            self._held = _HeldMemory(status.meta_instance, failed_keys, now_seconds + LAYERWISE_LEASE_SECONDS)
-
-    def _is_memory_held(self) -> bool:
-        status = self._pool.status
-        is_same_meta = status is not None and status.meta_instance == self._held.meta_instance
-        return is_same_meta and monotonic_seconds() < self._held.until_seconds
+        if status is None or not self._held.is_held(status.meta_instance, monotonic_seconds()):
+            return []
+        membership = self._node.membership
+        place = f" on {membership.master}" if membership.is_clustered else ""
+        problem = (
+            "failed layer-wise saves hold the pool's memory for up to five minutes, so it may keep few blocks;"
+            f" kvtierctl restart meta{place} frees that memory at once"
+        )
+        return [problem]
 
     def _failing_savers(self) -> list[EndpointClient]:
         pids = {copies.source for copies in self._failing if copies.kind == "saves"}

@@ -84,6 +84,16 @@ async def test_who_took_it_off_is_said_and_known_to_the_next_daemon(node, engine
     assert (again.is_detached(ID, node.view(ID).instance), again.detached_by(ID)) == (True, "the policy")
 
 
+async def test_only_what_a_rule_has_detached_is_a_problem_until_the_advice_is_followed(node, engine):
+    verbs = control(node)
+    await verbs.switch("e", on=False, wait_seconds=5)
+    assert verbs.problems() == []
+    await verbs.switch("e", on=False, wait_seconds=5, by="the policy")
+    assert verbs.problems() == [InOrder(ID, "a rule has detached", "kvtierctl why", "l3 attach engine-e")]
+    await verbs.switch("e", on=True, wait_seconds=5)
+    assert verbs.problems() == []
+
+
 async def test_a_client_that_brings_memory_takes_it_along_and_that_is_said(node, engine):
     change_plan(node, pool=PoolPlan(placement="engine", providers=1))
     reply = await control(node).switch("e", on=False, wait_seconds=5)
