@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from tests.faults.lab import ClientSlot, Lab
 from tests.faults.shares import MIN_SHARE, MINUTE_SECONDS, counts_of, share_in, share_in_minute
-from tests.faults.traffic import ABILITIES, size_of
+from tests.faults.traffic import ABILITIES, bytes_in_pool
 from tests.support.full_pool import listed_keys
 
 REPORT_SECONDS = 30  # after a failing minute, in which status may still name it
@@ -23,8 +23,9 @@ NOTE_SECONDS = 10.0
 FULL_SHARE = 0.89  # an eviction begins at 90 %, and goes down to 80 %
 EVICTED_SHARE = 0.55  # with an SSD, an eviction goes from 70 down to 60 %
 MIN_READABLE_SHARE = 0.6
-PAGE_BYTES = 4096  # the least that a block takes in the pool
 FILL_PROMPTS = 16
+# MemCache's client remembers an address for up to 1 s after a layer-wise copy, and loses a block that gets it meanwhile.
+MIN_TURNOVER_SECONDS = 4
 DRAM_CAPACITY = 'total_capacity_bytes{medium="dram"}'
 EVICTIONS = "evict_operations_total"
 DRAM_USED = 'allocated_bytes{medium="dram"}'
@@ -154,12 +155,16 @@ class Invariants:
             return ""
 
         self.wait(list_keys)
+        # What is loaded from an SSD passes through the pool's memory, and evicts the blocks of the traffic.
+        evicts_traffic = self._lab.setup.ssds > 0 and self._has_traffic
+        seconds_per_byte = MIN_TURNOVER_SECONDS / self._lab.usable_bytes if evicts_traffic else 0.0
         loaded = []
         for number, slot in enumerate(slots):
-            loaded += self._call(slot, "read_back", keys=keys[number :: len(slots)]) or []
+            own_keys = keys[number :: len(slots)]
+            loaded += self._call(slot, "read_back", keys=own_keys, seconds_per_byte=seconds_per_byte) or []
         self.check()
         self._lab.journal.note(f"{len(loaded)} of {len(keys)} keys were read back")
-        return _bytes_in_pool(loaded), _bytes_in_pool(keys)
+        return bytes_in_pool(loaded), bytes_in_pool(keys)
 
     def check_with_new_client(self, *, had_dead_link: bool) -> None:
         """Fills the pool, and checks that a new client can load most of its capacity.
@@ -191,10 +196,6 @@ class Invariants:
                 assert "error" not in call.result(), call.result()
                 return call.result()["result"]
         return None
-
-
-def _bytes_in_pool(keys: list[str]) -> int:
-    return sum(max(PAGE_BYTES, size_of(key)) for key in keys)
 
 
 def _describe_low_shares(shares: dict[str, float]) -> str:

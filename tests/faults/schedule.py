@@ -37,6 +37,8 @@ PAUSE_SECONDS = (1, 3, 5, 12)  # after 8 to 10 s, kvtierd replaces a frozen proc
 CUT_SECONDS = (3, 12, 40)  # the master's lease lasts 6 s, and a node's memory is given up after 30 s
 UNPLUG_SECONDS = (3, 3, 3, 60)  # in a longer time, the memory of failed saves could displace all blocks
 SMALL_MIB = 16  # turns over during one slow copy
+# With an SSD there is one provider instead of two, it evicts earlier, and loads take room too.
+SMALL_WITH_SSD_MIB = 48
 LARGE_MIB = 128  # holds enough keys for a replay and a purge that can be hit
 DEVICE_MIB = 1024  # the least that a provider can have over the protocols of the cards
 DEFAULT_EVICT_HIGH = 90
@@ -197,9 +199,10 @@ def _draw_setup(rng: random.Random) -> Setup:
 
 
 def _draw_memcache_options(rng: random.Random, setup: Setup) -> Setup:
+    is_large = setup.provider_mib == LARGE_MIB
     if setup.ssds:
-        return setup
-    is_large = setup.provider_mib == LARGE_MIB  # thresholds in whole percent are too coarse for a small one
+        return setup if is_large else dataclasses.replace(setup, provider_mib=SMALL_WITH_SSD_MIB)
+    # Thresholds in whole percent are too coarse for a small provider.
     protocol = rng.choice(PROTOCOLS_OF_PROVIDERS[setup.providers]) if is_large else "host_shm"
     return dataclasses.replace(setup, protocol=protocol, batch_limit=rng.choice((0, HIGH_BATCH_LIMIT)))
 

@@ -37,6 +37,7 @@ BULK_KEYS = 256
 # Mostly tiny blocks, so that a replay is long. The larger ones overlap several earlier blocks.
 BLOCK_BYTES = (64,) * 8 + (1024, 4096, 8192, 12288)
 PROMPT_BLOCKS = 32
+PAGE_BYTES = 4096  # the least that a block takes in the pool
 ABILITIES = ("save", "load", "layerwise-save", "layerwise-load")
 
 
@@ -47,6 +48,10 @@ def keys_of(prompt: str) -> list[str]:
 
 def size_of(key: str) -> int:
     return int(key.rpartition("@")[2])
+
+
+def bytes_in_pool(keys: list[str]) -> int:
+    return sum(max(PAGE_BYTES, size_of(key)) for key in keys)
 
 
 class Buffers:
@@ -133,10 +138,13 @@ class Client(raw_client.Client):
         _, saved = self._save([key for prompt in prompts for key in keys_of(prompt)])
         return saved
 
-    def read_back(self, keys: list[str]) -> list[str]:
-        """Loads and checks the keys. Returns those that could be loaded."""
-        batches = (keys[start : start + BULK_KEYS] for start in range(0, len(keys), BULK_KEYS))
-        loaded = [key for batch in batches for key in self._load_keys(self._look_up(batch), "read-back")]
+    def read_back(self, keys: list[str], seconds_per_byte: float) -> list[str]:
+        """Loads and checks the keys, with a pause for each loaded byte. Returns those that could be loaded."""
+        loaded = []
+        for start in range(0, len(keys), BULK_KEYS):
+            batch = self._load_keys(self._look_up(keys[start : start + BULK_KEYS]), "read-back")
+            time.sleep(seconds_per_byte * bytes_in_pool(batch))
+            loaded += batch
         self._report.write(at_once=True)
         return loaded
 
