@@ -468,7 +468,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has not heard from the master for {{ $value | humanizeDuration }}"
+          summary: "{{ $labels.instance }} has not heard from the master for over a minute"
           description: >-
             A node has heard nothing from the master for a minute. Check the network (`kvtierctl peers`) and whether a
             certificate has expired (`kvtierctl certs show FILE`).

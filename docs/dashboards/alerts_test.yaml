@@ -524,7 +524,7 @@ tests:
         exp_alerts:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
-              summary: 'a:9476 has not heard from the master for 1m 40s'
+              summary: 'a:9476 has not heard from the master for over a minute'
               description: "A node has heard nothing from the master for a minute. Check the network (`kvtierctl peers`) and whether a certificate has expired (`kvtierctl certs show FILE`)."
               runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdviewold
   - name: 'KvtierdCertificateExpires'

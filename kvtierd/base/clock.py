@@ -9,6 +9,8 @@ from __future__ import annotations
 import contextvars
 import time
 
+UNCONFIRMED_SECONDS = 1e9  # the age of a view that no master has confirmed since this node was started
+
 
 class Clock:
     """The system's clocks. A simulation overrides all four methods."""

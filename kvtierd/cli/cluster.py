@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from kvtierd.cli import compat
-from kvtierd.cli.cluster_status import role_text
+from kvtierd.cli.cluster_status import last_heard_text, role_text
 from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
@@ -199,7 +199,7 @@ def _format_headline(reply: pb.PeersReply) -> str:
     if reply.why:
         parts.append(reply.why.removeprefix(f"{reply.master} is the master: "))
     if reply.HasField("view_age_seconds") and reply.role != "master" and reply.view_age_seconds > 10:
-        parts.append(f"last heard of {format_duration(reply.view_age_seconds)} ago")
+        parts.append(last_heard_text(reply.view_age_seconds))
     if reply.HasField("lease_left_seconds"):
         parts.append(f"lease ends in {reply.lease_left_seconds:.1f}s unless renewed")
     if reply.paused:

@@ -8,11 +8,12 @@ from typing import TYPE_CHECKING
 
 import typer
 
+from kvtierd.base.clock import UNCONFIRMED_SECONDS
 from kvtierd.base.wording import join_names
 from kvtierd.cli.common import connect, print_json
 from kvtierd.cli.problem_text import deduplicate_causes
 from kvtierd.control.messages import message_dict
-from kvtierd.quantities import format_size
+from kvtierd.quantities import format_duration, format_size
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -101,6 +102,13 @@ def role_text(node: pb.Peer | pb.ClusterNode) -> str:
     if node.witness:
         return f"{role} (witness)"
     return role if node.voter else f"{role} (observer)"
+
+
+def last_heard_text(view_age_seconds: float) -> str:
+    """Returns when this node has last heard of the master."""
+    if view_age_seconds >= UNCONFIRMED_SECONDS:
+        return "not heard of since this kvtierd started"
+    return f"last heard of {format_duration(view_age_seconds)} ago"
 
 
 def _format_headline(reply: pb.ClusterStatusReply) -> str:

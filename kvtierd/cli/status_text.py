@@ -9,6 +9,7 @@ from rich.console import Group, RenderableType
 
 from kvtierd.base.wording import HEADLESS_PART, join_names, pluralize
 from kvtierd.cli import compat
+from kvtierd.cli.cluster_status import last_heard_text
 from kvtierd.cli.console import Console, FittedTable, state_cell, styled_text
 from kvtierd.cli.model_table import model_table
 from kvtierd.cli.problem_text import deduplicate_causes, reason_cell
@@ -163,7 +164,7 @@ def _role_line(reply: pb.StatusReply) -> str:
         return f"this node is the master, epoch {reply.epoch}"
     age = ""
     if reply.HasField("view_age_seconds") and reply.view_age_seconds > OLD_VIEW_SECONDS:
-        age = f"; last heard of {format_duration(reply.view_age_seconds)} ago"
+        age = f"; {last_heard_text(reply.view_age_seconds)}"
     return f"{reply.master} is the master, epoch {reply.epoch}{age}"
 
 

@@ -8,14 +8,13 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 
-from kvtierd.base.clock import boottime_seconds, monotonic_seconds
+from kvtierd.base.clock import UNCONFIRMED_SECONDS, boottime_seconds, monotonic_seconds
 from kvtierd.base.events import EventLog
 from kvtierd.base.tasks import Job
 from kvtierd.cluster.coordination import Coordination, make_standalone_coordination
 from kvtierd.cluster.coordinators.standalone import StandaloneCoordinator
 from kvtierd.cluster.leadership import ClusterView, Coordinator, LeadershipState, NodeRole
 from kvtierd.cluster.peers.facts import NodeFacts
-from kvtierd.cluster.peers.leader_cache import UNCONFIRMED_SECONDS
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.cluster.peers.server import MAX_ADDED_PEERS
 from kvtierd.cluster.peers.wire import SILENCE_SECONDS

@@ -12,11 +12,10 @@ import dataclasses
 from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 
-from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.clock import UNCONFIRMED_SECONDS, boottime_seconds
 from kvtierd.cluster.leadership import FOREVER, ClusterView
 from kvtierd.cluster.peers.refusals import RefusalCounter
 
-UNCONFIRMED_SECONDS = 1e9  # the age of a view that no master has confirmed since this node was started
 BARE_REVISION = 0  # revision of a view of which only epoch and master are known
 
 

@@ -375,6 +375,10 @@ def test_l3_detach_and_attach(run, monkeypatch):
             "last heard of 1m30s ago",
         ),
         (
+            {"role": "follower", "master": "b", "epoch": 4, "view_age_seconds": 1e9 + 90},
+            "epoch 4; not heard of since this kvtierd started",
+        ),
+        (
             {"role": "unknown", "master_why": "etcd does not answer"},
             "no master is known: etcd does not answer",
         ),
