@@ -63,8 +63,19 @@ def break_link(node, unit, request):
 
 
 def restart_as_advised(node, problem):
-    (units,) = re.findall(r"run kvtierctl restart ([\w -]+)", problem)
+    (advice,) = re.findall(r"run kvtierctl restart ([\w -]+)", problem)
+    units, _, _ = advice.partition(" on ")
     kvtierctl(node, "restart", *units.split())
+
+
+def advised_nodes(lab, problem):
+    """Returns where the problem of node b advises a restart.
+
+    Which providers stay out of reach depends on where the MetaService has put the blocks while the link was down.
+    """
+    if problem.endswith("likewise on the other hosts until they work"):
+        return [lab["b"], lab["a"]]
+    return [lab["a" if problem.endswith(" on a") else "b"]]
 
 
 def test_a_dead_link_of_a_holder_is_a_problem_that_a_purge_does_not_mend():
@@ -113,8 +124,7 @@ def test_a_dead_link_of_a_followers_client_is_a_problem_there_without_the_gate()
         assert "keep failing: the saves of kvtier-engine-ref" in problem
         assert not lab["a"].status().problems
 
-        assert "likewise on the other hosts" in problem
-        for node in lab.nodes.values():
+        for node in advised_nodes(lab, problem):
             restart_as_advised(node, problem)
         wait_until_well(follower, ports)
 

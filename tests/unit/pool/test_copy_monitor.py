@@ -11,7 +11,7 @@ from kvtierd.pool.endpoint_status import EndpointClient, EndpointStatus
 from kvtierd.pool.state_machine import PoolView
 from tests.support.mentions import InOrder
 from tests.support.mocks import mock_of
-from tests.support.node_lab import event_kinds, make_node, make_pool
+from tests.support.node_lab import event_kinds, make_node, make_pool, unit_spec
 
 
 class CopyLab:
@@ -64,6 +64,21 @@ def test_a_client_of_no_unit_is_named_by_its_process(lab):
 def test_a_provider_that_is_singled_out_is_named(lab):
     problems = lab.fail_saves(30, 11, suspect_rank=5)
     assert problems == [InOrder("memory of kvtier-pool-1", "kvtierctl restart pool-1")]
+
+
+def test_a_provider_on_another_node_is_named_with_that_node(lab, monkeypatch):
+    monkeypatch.setattr(lab.pool, "rank_owners", lambda: {7: ("b", "kvtier-pool-0")})
+    problems = lab.fail_saves(30, 11, suspect_rank=7)
+    assert problems == [InOrder("memory of kvtier-pool-0 on b", "kvtierctl restart pool-0 on b")]
+
+
+@pytest.mark.parametrize("is_clustered", [False, True])
+def test_without_a_suspect_the_holders_of_all_hosts_are_advised(lab, monkeypatch, is_clustered):
+    monkeypatch.setattr(type(lab.node.membership), "is_clustered", is_clustered)
+    lab.node.supervisor.run([unit_spec("kvtier-pool-0"), unit_spec("kvtier-pool-1")])
+    (problem,) = lab.fail_saves(30, 11)
+    assert "kvtierctl restart pool-0 pool-1" in problem
+    assert ("likewise on the other hosts" in problem) == is_clustered
 
 
 def test_a_provider_that_leaves_may_have_been_the_cause(lab):
