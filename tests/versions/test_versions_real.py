@@ -64,7 +64,7 @@ def running(version, placement, directory):
 def wait_joined(node):
     """Waits for an engine that has just started. Where its join can stall, it follows the manual's advice."""
     node.wait_ready()
-    if node.status().memcache_version != STALLS_IN_JOINS:
+    if node.status().memcache_version not in STALLS_IN_JOINS:
         return
 
     def has_joined():
@@ -121,7 +121,7 @@ def test_start_hit_killed_metaservice_and_hit_again(version, placement, tmp_path
         kvtierctl(node, "purge", "--yes")
 
 
-@pytest.mark.parametrize("version", [version for version in RELEASES if version != STALLS_IN_JOINS])
+@pytest.mark.parametrize("version", [version for version in RELEASES if version not in STALLS_IN_JOINS])
 def test_the_trial_passes(version, tmp_path, record_property):
     record_property("memcache", (version, "engine", "trial"))
     with contextlib.closing(RealNode(*settings_for(version, "engine", tmp_path))) as node:

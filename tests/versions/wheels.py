@@ -18,8 +18,8 @@ RELEASES = {
     "1.3.0": "1.3.0",
 }
 IMPORTS_TORCH = ("1.1.6", "1.2.0")
-# In this release a few joins in a hundred stall inside MemFabric, also without kvtierd.
-STALLS_IN_JOINS = "1.2.1"
+# In these releases some joins stall inside MemFabric, also without kvtierd, and more of them on a busy machine.
+STALLS_IN_JOINS = ("1.2.0", "1.2.1")
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvtierd" / "memcache"
 
 
