@@ -11,14 +11,12 @@ from kvtierd.emulator.build import ensure_driver
 from tests.support import stand_in_torch
 from tests.support.real_tier import RealTier
 from tests.support.waiting import wait_until
-from tests.versions.wheels import directory_of
+from tests.versions.wheels import STALLS_IN_JOINS, directory_of
 
 pytestmark = [pytest.mark.real]
 HERE = Path(__file__).parent
 WAIT_SECONDS = 60
 NO_ANSWER = "the rank does not answer"
-# A sender joins the receiver at their first handover. In these releases a few such joins in a hundred stall.
-STALLING_RELEASES = ("1.2.0", "1.2.1")
 
 
 @pytest.fixture(scope="module")
@@ -72,7 +70,8 @@ def hand_over_around_a_kill(tier):
 @pytest.mark.parametrize("version", ["1.1.6", "1.2.0", "1.2.1", "1.3.0"])
 def test_no_handover_depends_on_the_first_prefill_engine(tier, version):
     """A stalled join is chance, whereas a handover that needs the killed rank would fail at each attempt."""
-    attempts_left = 4 if version in STALLING_RELEASES else 1
+    # A sender joins the receiver at their first handover.
+    attempts_left = 4 if version in STALLS_IN_JOINS else 1
     while True:
         attempts_left -= 1
         try:
