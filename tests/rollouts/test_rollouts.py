@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+import kvtierd
 from tests.rollouts.mutants import MUTANTS
 from tests.rollouts.runner import run_script
 from tests.rollouts.scripts import Script, draw_script
@@ -25,6 +26,8 @@ def simulator():
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as started:
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("PYTHONHASHSEED", "0")
+            # tests/round_steps imports a changed copy of the daemon, which the checkout must not hide from the process.
+            patch.syspath_prepend(Path(kvtierd.__file__).parents[1])
             started.submit(int).result()  # the first task starts the process
         yield started
 
