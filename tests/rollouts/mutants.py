@@ -72,7 +72,7 @@ MUTANTS = (
     # -- the turn
     Mutant("a planned stop needs the turn", "restarts_that_ask_at_once_take_turns",
            decision._needs_turn, "return _is_in_service(unit) or stage is Stage.TRYING", "return False"),
-    Mutant("the answers to an announcement must leave room", "restarts_that_ask_at_once_take_turns",
+    Mutant("the answers to an announcement must leave room", "asker_that_has_not_seen_the_other_counts",
            turn.may_take, " + len(askers)", ""),
     Mutant("of two that ask, one gives way", "one_of_two_askers_gives_way",
            turn.may_ask, "asker < (node, unit)", "False"),

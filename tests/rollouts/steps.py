@@ -248,6 +248,11 @@ class Steps:
         """Delays each message by up to so long, so that messages overtake each other."""
         self._world.network.latency_range_seconds = (0.0, float(longest_seconds))
 
+    def slow_answers(self, hosts, seconds):
+        """Delays each answer to these hosts by so long, so that a peer's later request overtakes it."""
+        for host in self._hosts(hosts):
+            self._world.network.answer_delay_seconds[host.name] = float(seconds)
+
     def kill_daemon(self, hosts, down_seconds):
         for host in self._hosts(hosts):
             host.kill_daemon(f"for {down_seconds} s", float(down_seconds))

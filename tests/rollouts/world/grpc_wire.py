@@ -22,6 +22,7 @@ class Network:
     Attributes:
         servers: By address.
         cuts: The pairs of nodes between which every message is lost.
+        answer_delay_seconds: By node, how much longer the answers to its requests take.
         on_message: Is called with sender, receiver, method and the time of sending, as a message arrives.
     """
 
@@ -29,11 +30,12 @@ class Network:
         self.servers = {}
         self.cuts = set()
         self.latency_range_seconds = LATENCY_SECONDS
+        self.answer_delay_seconds = {}
         self.on_message = lambda sender, receiver, method, sent_seconds: None
         self._scheduler = scheduler
         self._loop = loop
 
-    def send(self, source, target, method, receive):
+    def send(self, source, target, method, receive, delay_seconds=0.0):
         """Has ``receive`` called a moment later, unless the message is lost. Both ends have a ``node`` and a ``loop``."""
         if not source.loop.is_alive:
             return
@@ -47,7 +49,7 @@ class Network:
             receive()
 
         latency_seconds = self._scheduler.rng.uniform(*self.latency_range_seconds)
-        self._loop.call_later(latency_seconds, arrive, context=self._loop.context)
+        self._loop.call_later(latency_seconds + delay_seconds, arrive, context=self._loop.context)
 
 
 class GrpcStandIn:
@@ -199,7 +201,14 @@ class RemoteCall:
 
     def _answer(self, answer):
         server = self._server.process
-        server.network.send(server, self._client, self._method, lambda: self.answers.put_nowait(answer))
+        network = server.network
+        network.send(
+            server,
+            self._client,
+            self._method,
+            lambda: self.answers.put_nowait(answer),
+            network.answer_delay_seconds.get(self._client.node, 0.0),
+        )
 
     async def write(self, message):
         self._answer(self._handler.response_serializer(message))
