@@ -273,11 +273,16 @@ class EnginePatch(Record):
         marker_name: A file in ``work_dir`` that the patch creates once it is in force. kvtierd removes the file before
             each start, and ``status`` has a note if a started engine lacks it.
         harm: What happens without the patch.
+        guards_pool: The engine gets the pool only through the patch. kvtierd starts it as with L3 off, and passes the
+            driver's ``pool_options`` with their values as a JSON list in ``KVTIERD_POOL_ARGS``, for the patch to put back.
+            The marker is a JSON object: ``in_effect``, the counts ``failed_loads`` and ``late_saves``, and ``pool_lost``,
+            which has the cause for each process that keeps the engine from the pool.
     """
 
     name: str
     marker_name: str = Field(pattern=r"^\w[\w.-]*$")
     harm: str
+    guards_pool: bool = Field(default=False, exclude_if=lambda value: not value)
 
 
 class Hazard(Record):

@@ -1,0 +1,1 @@
+"""The pool guard: a vLLM plugin through which a vllm-ascend engine gets the pool."""
