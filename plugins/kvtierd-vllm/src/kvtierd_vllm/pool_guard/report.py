@@ -24,7 +24,7 @@ path = Path(__file__).parents[2] / REPORT_NAME
 
 @contextlib.contextmanager
 def _edit() -> Iterator[dict[str, Any]]:
-    with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o644), "r+b") as file:
+    with os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT, 0o644), "r+b") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         stored = file.read()
         report = {"in_effect": False, "failed_loads": 0, "late_saves": 0, "pool_lost": {}}
@@ -71,3 +71,9 @@ def set_pool_lost(half: str, cause: str) -> None:
             report["pool_lost"][source] = cause[:_MAX_CAUSE_CHARACTERS]
         else:
             report["pool_lost"].pop(source, None)
+
+
+def set_misfit(half: str, error: Exception) -> None:
+    """Says that this half has met a vLLM which it does not fit. Call it while the error is handled, for the log."""
+    log.exception("The pool guard has failed")
+    set_pool_lost(half, f"the guard does not fit this engine ({type(error).__name__}: {error})")

@@ -1,0 +1,253 @@
+"""Stands between the connector and MemCache, where every version's loads and saves pass.
+
+Until a half of the guard opens it, every lookup of this process misses and every save is dropped.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib.machinery
+import importlib.util
+import math
+import re
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from types import ModuleType
+from typing import Any, Final, Protocol
+
+from . import report
+
+LEASE_SECONDS: Final = 10.0  # after that, MemCache may give the memory of a copy to another key
+
+_MODULE: Final = "memcache_hybrid"
+_LOAD_METHOD: Final = re.compile(r"(batch_)?get_into.*")
+_SAVE_METHOD: Final = re.compile(r"(batch_)?put.*")
+_TO_DEVICE: Final = 1
+_FROM_POOL: Final = (_TO_DEVICE, 2)  # MemCache's directions G2L and G2H
+_NO_ANSWER: Final = -3004  # the MetaService has not answered, so the time was not spent on a copy
+_ABSENT_KEY: Final = "kvtierd-absent"
+
+
+class Supervisor(Protocol):
+    """The worker's half, as the copies see it."""
+
+    def may_save(self) -> bool: ...
+
+    def note_failed_load(self) -> None: ...
+
+
+class PoolAccess:
+    """Wraps the methods of MemCache's store. Each wrapper gets the real method first.
+
+    Attributes:
+        allows_lookups: A half of the guard is in effect in this process.
+        supervisor: Without one, nothing is saved.
+        is_used: The connector has made its store from the guarded class.
+    """
+
+    def __init__(self) -> None:
+        self.allows_lookups = False
+        self.supervisor: Supervisor | None = None
+        self.is_used = False
+        self._preparation = threading.local()
+        # A layer-wise copy has its lease from an earlier call.
+        self._load_deadline = math.inf
+        self._save_deadline = math.inf
+        self._unfinished: dict[
+            str, bool
+        ] = {}  # the keys of layer-wise saves, and whether every copy has arrived
+
+    def guard_class(self, store_class: Any) -> Any:
+        """Returns a subclass of MemCache's store whose calls pass this object."""
+        wrappers: dict[str, Callable[..., Any]] = {
+            "init": self._initialise,
+            "is_exist": self._look_up_one,
+            "batch_is_exist": self._look_up,
+            "batch_get_key_info": self._locate,
+            "batch_add_lease": self._lease,
+            "batch_alloc": self._allocate,
+            "batch_copy": self._copy_layer,
+            "batch_copy_layers": self._copy_layer,
+            "batch_write_finish": self._publish,
+        }
+        wrappers |= dict.fromkeys(filter(_LOAD_METHOD.fullmatch, dir(store_class)), self._load)
+        wrappers |= dict.fromkeys(filter(_SAVE_METHOD.fullmatch, dir(store_class)), self._save)
+        methods = {
+            name: _as_method(getattr(store_class, name), wrapper)
+            for name, wrapper in wrappers.items()
+            if hasattr(store_class, name)
+        }
+        return type(store_class.__name__, (store_class,), methods)
+
+    @contextlib.contextmanager
+    def preparing_loads(self) -> Iterator[None]:
+        """Counts it as a failed load if this thread finds a key gone meanwhile. Some versions only log that."""
+        self._preparation.missing = missing = set[str]()
+        try:
+            yield
+        finally:
+            del self._preparation.missing
+        if missing:
+            self._note_failed_load()
+
+    def _missing_keys(self) -> set[str]:
+        return getattr(self._preparation, "missing", set())
+
+    def _may_save(self) -> bool:
+        return self.supervisor is not None and self.supervisor.may_save()
+
+    def _note_failed_load(self) -> None:
+        if self.supervisor is not None:
+            self.supervisor.note_failed_load()
+
+    def _initialise(self, initialise: Any, *arguments: Any, **named: Any) -> Any:
+        self.is_used = True
+        return initialise(*arguments, **named)
+
+    # -- lookups
+
+    def _look_up_one(self, look_up: Any, key: str) -> Any:
+        return look_up(key) if self.allows_lookups else 0
+
+    def _look_up(self, look_up: Any, keys: Sequence[str]) -> Any:
+        return look_up(keys) if self.allows_lookups else [0] * len(keys)
+
+    def _locate(self, locate: Any, keys: Sequence[str], *arguments: Any, **named: Any) -> Any:
+        asked = keys if self.allows_lookups else [_ABSENT_KEY] * len(keys)
+        places = locate(asked, *arguments, **named)
+        found = {key for key, place in zip(keys, places or (), strict=False) if place and place.size() > 0}
+        self._missing_keys().update(set(keys) - found)
+        return places
+
+    # -- whole blocks
+
+    def _load(self, load: Any, keys: Any, *arguments: Any, **named: Any) -> Any:
+        deadline = time.monotonic() + LEASE_SECONDS
+        has_arrived = False
+        try:
+            codes = load(keys, *arguments, **named)
+            has_arrived = codes == _all_succeeded(keys)
+            return codes
+        finally:
+            if not has_arrived or time.monotonic() > deadline:
+                self._note_failed_load()
+
+    def _save(self, save: Any, keys: Any, *arguments: Any, **named: Any) -> Any:
+        if not self._may_save():
+            return _all_succeeded(keys)
+        deadline = time.monotonic() + LEASE_SECONDS
+        codes = save(keys, *arguments, **named)
+        distinct_codes = set(codes) if isinstance(codes, list) else {codes}
+        if time.monotonic() > deadline and distinct_codes != {_NO_ANSWER}:
+            _report_late_save()
+        return codes
+
+    # -- layer by layer
+
+    def _lease(self, lease: Any, keys: Sequence[str], lease_ms: int = 0) -> Any:
+        self._load_deadline = _end_of_lease(lease_ms)
+        codes = lease(keys, lease_ms)
+        leased = {key for key, code in zip(keys, codes, strict=False) if code == 0}
+        missing = self._missing_keys()
+        missing.update(keys)
+        missing.difference_update(leased)  # the connector tries some keys again
+        return codes
+
+    def _allocate(self, allocate: Any, keys: Sequence[str], sizes: Any, *options: Any) -> Any:
+        """``options`` are the medium and the lease, in the versions of MemCache that have them."""
+        if not self._may_save():
+            return [0] * len(keys)  # as from a full pool
+        self._save_deadline = _end_of_lease(options[1] if len(options) > 1 else 0)
+        addresses = allocate(keys, sizes, *options)
+        self._unfinished |= {key: True for key, address in zip(keys, addresses, strict=False) if address > 0}
+        return addresses
+
+    def _copy_layer(
+        self, copy: Any, addresses: Any, buffers: Any, sizes: Any, direct: int = _TO_DEVICE, *rest: Any
+    ) -> int:
+        """Always returns success, since some versions end the engine at any other code."""
+        deadline = time.monotonic() + LEASE_SECONDS
+        if direct in _FROM_POOL:
+            has_arrived = copy(addresses, buffers, sizes, direct, *rest) == 0
+            if not has_arrived or time.monotonic() > min(deadline, self._load_deadline):
+                self._note_failed_load()
+            return 0
+        may_copy = self._may_save() and time.monotonic() < self._save_deadline
+        has_arrived = may_copy and copy(addresses, buffers, sizes, direct, *rest) == 0
+        if may_copy and time.monotonic() > min(deadline, self._save_deadline):
+            _report_late_save()
+        if not has_arrived:
+            self._unfinished = dict.fromkeys(self._unfinished, False)
+        return 0
+
+    def _publish(self, finish: Any, keys: Sequence[str], codes: Sequence[int]) -> list[int]:
+        """Publishes only the keys of which every layer has arrived. Always returns success, as ``_copy_layer`` does."""
+        may_save = self._may_save()
+        is_whole = {key: self._unfinished.pop(key, False) and may_save for key in keys}
+        whole = {key: code for key, code in zip(keys, codes, strict=True) if is_whole[key]}
+        if whole:
+            finish(list(whole), list(whole.values()))
+        return [0] * len(keys)
+
+
+access: Final = PoolAccess()
+
+
+def guard_when_imported() -> None:
+    """Gives the connector the guarded store. It imports nothing early: the order of native libraries stays upstream's."""
+    if _MODULE in sys.modules:
+        _guard_module(sys.modules[_MODULE])
+    else:
+        sys.meta_path.insert(0, _ImportWatcher())
+
+
+class _ImportWatcher:
+    """Guards MemCache's module as soon as the other finders have loaded it."""
+
+    def __init__(self) -> None:
+        self._is_searching = False
+
+    def find_spec(self, name: str, *_: Any, **__: Any) -> importlib.machinery.ModuleSpec | None:
+        if name != _MODULE or self._is_searching:
+            return None
+        self._is_searching = True
+        try:
+            spec = importlib.util.find_spec(name)
+        finally:
+            self._is_searching = False
+        loader: Any = spec and spec.loader
+        if loader is not None:
+            execute = loader.exec_module
+
+            def execute_and_guard(module: ModuleType) -> None:
+                execute(module)
+                _guard_module(module)
+
+            loader.exec_module = execute_and_guard
+        return spec
+
+
+def _guard_module(module: Any) -> None:
+    module.DistributedObjectStore = access.guard_class(module.DistributedObjectStore)
+
+
+def _as_method(real: Any, wrapper: Callable[..., Any]) -> Callable[..., Any]:
+    def method(store: Any, *arguments: Any, **named: Any) -> Any:
+        return wrapper(real.__get__(store), *arguments, **named)
+
+    return method
+
+
+def _all_succeeded(keys: str | Sequence[str]) -> int | list[int]:
+    return 0 if isinstance(keys, str) else [0] * len(keys)
+
+
+def _end_of_lease(lease_ms: int) -> float:
+    return time.monotonic() + (lease_ms / 1000 or LEASE_SECONDS)
+
+
+def _report_late_save() -> None:
+    report.log.error("A save to the pool has outlasted its lease, and may have overwritten another block")
+    report.count("late_saves")

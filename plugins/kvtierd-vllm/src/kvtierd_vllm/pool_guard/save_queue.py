@@ -1,0 +1,85 @@
+"""Follows the connector's thread of saves, which works through the steps' saves in their order."""
+
+from __future__ import annotations
+
+import collections
+import threading
+from collections.abc import Callable
+from typing import Any, Final
+
+from .hooks import require, wrap
+from .protocol import NULL_BLOCK, Step
+
+OWNED_BLOCKS_ATTRIBUTE: Final = "kvtierd_owned_blocks"  # on a save whose own table names other blocks
+_LIFE_CHECK_SECONDS: Final = 0.1
+
+
+class SaveQueue:
+    """Knows from which step each queued save is.
+
+    Args:
+        current_step: Returns the step that the worker is running.
+    """
+
+    def __init__(self, thread: Any, current_step: Callable[[], Step]) -> None:
+        require(thread, "_handle_request", "is_alive")
+        require(thread.request_queue, "put")
+        self.thread = thread
+        self._current_step = current_step
+        self._changed = threading.Condition()
+        self._steps: collections.deque[Step] = (
+            collections.deque()
+        )  # the first is that of the save in progress
+        self._is_dropped = False
+        wrap(thread.request_queue, "put", self._put)
+        wrap(thread, "_handle_request", self._handle)
+
+    def step_in_progress(self) -> Step:
+        """Returns the step whose save is being made. Only the thread of saves may ask."""
+        step = self._steps[0]
+        return step._replace(may_save=False) if self._is_dropped else step
+
+    def has_saves_until(self, number: int) -> bool:
+        """Returns whether a save of this step or an earlier one has not ended."""
+        with self._changed:
+            return bool(self._steps) and self._steps[0].number <= number
+
+    def wait_until_empty(self) -> None:
+        """MemCache bounds each save. The thread ends at an error, and then reads no more blocks."""
+        with self._changed:
+            while self._steps and self.thread.is_alive():
+                self._changed.wait(_LIFE_CHECK_SECONDS)
+
+    def _put(self, put: Any, save: Any, *arguments: Any, **named: Any) -> None:
+        with self._changed:
+            if save is not None:  # the thread passes over that
+                self._steps.append(self._current_step())
+            put(save, *arguments, **named)
+
+    def _handle(self, handle: Any, save: Any) -> Any:
+        try:
+            self._is_dropped = not self._limit_to_owned_blocks(save)
+            return handle(save)
+        finally:
+            with self._changed:
+                self._steps.popleft()
+                self._changed.notify_all()
+
+    def _limit_to_owned_blocks(self, save: Any) -> bool:
+        """Makes a save skip the blocks that its request has released. Returns false if the connector cannot skip any.
+
+        The connector saves every missing key of a prompt, also from blocks behind a sliding window, which hold other
+        tokens by now.
+        """
+        owned = getattr(save, OWNED_BLOCKS_ATTRIBUTE, None)
+        if owned is None:
+            return True
+        splits_heads = getattr(getattr(self.thread, "worker", None), "tp_mismatch", False)
+        if splits_heads or not hasattr(save, "skip_null_blocks_by_group"):
+            return False
+        skipped = save.skip_null_blocks_by_group or [False] * len(owned)
+        save.block_ids_by_group = owned
+        save.skip_null_blocks_by_group = [
+            skips or NULL_BLOCK in blocks for skips, blocks in zip(skipped, owned, strict=False)
+        ]
+        return True

@@ -1,0 +1,253 @@
+"""The half of the guard in the scheduler: it decides who may use the pool, and reads the workers' receipts."""
+
+from __future__ import annotations
+
+import os
+import re
+import uuid
+from typing import Any, Final
+
+from . import memcache, report
+from .held_blocks import HeldBlocks
+from .hooks import find_store, require, require_fields, require_open, wrap
+from .loads import Loads
+from .protocol import NULL_BLOCK, STEP_ATTRIBUTE, Receipt, Step, take_receipts
+from .restarts import parameters_of
+from .save_queue import OWNED_BLOCKS_ATTRIBUTE
+
+_HALF: Final = "scheduler"
+_MISS: Final = (0, False)
+_ADAPTERS_VARIABLE: Final = "VLLM_ALLOW_RUNTIME_LORA_UPDATING"
+_REQUEST_NAMES: Final = (
+    *(
+        "request_id",
+        "client_index",
+        "status",
+        "is_finished",
+        "sampling_params",
+        "pooling_params",
+        "lora_request",
+    ),
+    *("structured_output_request", "num_prompt_tokens", "num_output_tokens", "num_computed_tokens"),
+    *("num_preemptions", "kvtierd_make_again"),
+)
+# The calls of the workers that change no weights. Any other may.
+_HARMLESS_CALL: Final = re.compile(
+    r"(get|has|is|compute|notify|release|synchronize|checkpoint)_\w+|set_metrics_level|update_max_model_len"
+    r"|(init|shutdown)_weight_transfer_engine"
+)
+
+
+def close_lookups(store: Any) -> None:
+    """Makes every lookup of the scheduler's connector miss, unless a ``SchedulerGuard`` allows it."""
+
+    def look_up_if_allowed(look_up: Any, request: Any, *arguments: Any, **named: Any) -> Any:
+        guard = store.kvtierd_guard
+        return look_up(request, *arguments, **named) if guard and guard.allows_lookup(request) else _MISS
+
+    wrap(store, "get_num_new_matched_tokens", look_up_if_allowed)
+    store.kvtierd_guard = None
+
+
+def with_guard(scheduler_class: Any) -> Any:
+    """Returns a subclass of any scheduler, whose instances get the guard if they have the pool's connector."""
+
+    def initialise(scheduler: Any, *arguments: Any, **named: Any) -> None:
+        scheduler_class.__init__(scheduler, *arguments, **named)
+        try:
+            store = find_store(scheduler.connector)
+            if store is not None:
+                scheduler.kvtierd_guard = SchedulerGuard(scheduler, store)
+        except Exception as error:  # noqa: BLE001 - the engine must start all the same
+            report.set_misfit(_HALF, error)
+
+    members = {"__init__": initialise, "__module__": scheduler_class.__module__}
+    return type(scheduler_class.__name__, (scheduler_class,), members)
+
+
+def note_call_of_workers(core: Any, method: Any) -> None:
+    """Leaves the pool before a call that may replace the weights, since the keys would go on naming the old ones."""
+    guard = getattr(getattr(core, "scheduler", None), "kvtierd_guard", None)
+    name = method if isinstance(method, str) else "of a function"
+    if guard is not None and not _HARMLESS_CALL.fullmatch(name):
+        guard.leave_pool(f"the call {name} through its API may have replaced its weights")
+
+
+class SchedulerGuard:
+    """Takes over a scheduler. Raises, and changes nothing, if a name that it needs is missing."""
+
+    def __init__(self, scheduler: Any, store: Any) -> None:
+        from vllm.sampling_params import SamplingParams
+        from vllm.v1.core.sched.output import SchedulerOutput
+        from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
+
+        require(scheduler, "schedule", "update_from_output", "has_unfinished_requests")
+        require(store, "build_connector_meta", "kvtierd_guard")
+        require(SamplingParams, "skip_reading_prefix_cache")
+        require_fields(SchedulerOutput, "num_scheduled_tokens")
+        require_fields(ModelRunnerOutput, "kv_connector_output", "req_ids", "sampled_token_ids")
+        require_fields(KVConnectorOutput, "finished_recving")
+        require_open(SchedulerOutput)
+        self._scheduler = scheduler
+        self._loads = Loads(scheduler, store)
+        self._held_blocks = HeldBlocks(scheduler.kv_cache_manager)
+        self._name = f"kvtierd-{uuid.uuid4()}"
+        self._step = 0
+        self._metadata: Any = None  # of the step that is being planned
+        self._has_left_pool = False
+        self._do_workers_answer = True
+        self._may_get_adapters = os.environ.get(_ADAPTERS_VARIABLE, "").strip().lower() not in {
+            "",
+            "0",
+            "false",
+        }
+        report.mark_in_effect()
+
+        self._loads.attach()
+        self._held_blocks.attach()
+        wrap(store, "build_connector_meta", self._keep_metadata)
+        wrap(scheduler, "schedule", self._schedule)
+        wrap(scheduler, "update_from_output", self._update)
+        store.kvtierd_guard = self
+        memcache.access.allows_lookups = True
+
+    def leave_pool(self, cause: str) -> None:
+        """Ends all hits and saves until the engine's next start."""
+        if not self._has_left_pool:
+            self._has_left_pool = True
+            report.set_pool_lost(_HALF, cause)
+
+    def allows_lookup(self, request: Any) -> bool:
+        try:
+            require(request, *_REQUEST_NAMES)  # which exist only in an instance
+        except AttributeError as error:
+            self._leave_as_misfit(error)
+            return False
+        # A request with prompt_logprobs must compute its whole prompt. A hit would end the engine.
+        reads_no_cache = parameters_of(request).skip_reading_prefix_cache
+        if reads_no_cache or getattr(request, "skip_reading_external_kv", False):
+            return False
+        return self._is_pool_open() and self._is_named_by_keys(request) and self._loads.may_load(request)
+
+    def _is_pool_open(self) -> bool:
+        return self._do_workers_answer and not self._has_left_pool
+
+    def _is_named_by_keys(self, request: Any) -> bool:
+        """The keys have only an adapter's name, under which the API can load any weights."""
+        return not self._may_get_adapters or request.lora_request is None
+
+    # -- planning a step
+
+    def _keep_metadata(self, build: Any, *arguments: Any, **named: Any) -> Any:
+        self._metadata = build(*arguments, **named)
+        return self._metadata
+
+    def _schedule(self, schedule: Any, *arguments: Any, **named: Any) -> Any:
+        output = schedule(*arguments, **named)
+        metadata, self._metadata = self._metadata, None
+        if metadata is None:
+            return output
+        self._step += 1
+        loads, saves = self._list_copies(metadata)
+        self._loads.begin_step(self._step, output.num_scheduled_tokens, loads)
+        step = Step(
+            scheduler=self._name,
+            number=self._step,
+            doubtful_steps=self._loads.doubtful_steps,
+            has_saves=bool(saves),
+            may_save=self._protect_saves(saves) and self._is_pool_open(),
+            awaits_saves=self._held_blocks.take_must_wait(),
+        )
+        if step.loads_in_forward_pass:
+            output.has_sync_kv_loads = (
+                True  # without it, which some schedulers forget, vLLM loads after the pass
+            )
+        try:
+            setattr(metadata, STEP_ATTRIBUTE, tuple(step))
+        except AttributeError as error:
+            self._leave_as_misfit(error)
+        output.kvtierd_number = step.number
+        return output
+
+    def _list_copies(self, metadata: Any) -> tuple[set[str], list[Any]]:
+        """Returns the ids of the requests that the connector loads in this step, and its entries that save.
+
+        Their names cannot be checked at the start. Without them, the guard still knows every load that follows a hit.
+        """
+        try:
+            loads = {each.req_id for each in metadata.requests if each.load_spec and each.load_spec.can_load}
+            return loads, [each for each in metadata.requests if each.can_save]
+        except AttributeError as error:
+            self._leave_as_misfit(error)
+            return set(), []
+
+    def _protect_saves(self, saves: list[Any]) -> bool:
+        """Holds the blocks of these saves, and returns whether all of them may be made.
+
+        The workers drop a step's saves where the connector does not see it, so that its own books stay right.
+        """
+        may_save = True
+        try:
+            for save in saves:
+                if self._loads.is_loading(save.req_id):
+                    save.can_save = False  # some versions would save the blocks while they load
+                    continue
+                request = self._scheduler.requests.get(save.req_id)
+                is_named = not self._may_get_adapters if request is None else self._is_named_by_keys(request)
+                may_save &= is_named and not self._loads.is_spoilt(save.req_id)
+                if request is not None:
+                    self._hold_blocks(save)
+        except (AttributeError, ValueError) as error:
+            self._leave_as_misfit(error)
+        return may_save
+
+    def _hold_blocks(self, save: Any) -> None:
+        """Holds what the request owns, and marks the save if its table has any other block."""
+        owned_by_group = self._scheduler.kv_cache_manager.get_block_ids(save.req_id)
+        for owned in owned_by_group:
+            self._held_blocks.begin_saves(self._step, owned)
+        tables = getattr(save, "block_ids_by_group", None) or [save.block_ids]
+        checked = [_keep_owned(table, owned) for table, owned in zip(tables, owned_by_group, strict=True)]
+        if any(NULL_BLOCK in table for table in checked):
+            setattr(save, OWNED_BLOCKS_ATTRIBUTE, checked)
+
+    def _leave_as_misfit(self, error: Exception) -> None:
+        if not self._has_left_pool:
+            self._has_left_pool = True
+            report.set_misfit(_HALF, error)
+
+    # -- reading its result
+
+    def _update(self, update: Any, planned: Any, result: Any, *arguments: Any, **named: Any) -> Any:
+        ended_loads = getattr(result.kv_connector_output, "finished_recving", None) or set()
+        receipts = take_receipts(ended_loads, self._name)
+        step = getattr(planned, "kvtierd_number", 0)  # vLLM's fault tolerance makes up steps, which have none
+        if step:
+            self._read_receipts(step, receipts)
+        self._loads.drop_spoilt_tokens(result)
+        outputs_by_client = update(planned, result, *arguments, **named)
+        self._loads.end_step(step, ended_loads, outputs_by_client)
+        if not self._do_workers_answer or not self._scheduler.has_unfinished_requests():
+            self._held_blocks.release()  # no receipt would come
+        return outputs_by_client
+
+    def _read_receipts(self, step: int, receipts: set[tuple[Receipt, int]]) -> None:
+        do_workers_answer = (Receipt.GUARDED, step) in receipts
+        if do_workers_answer != self._do_workers_answer:
+            self._do_workers_answer = do_workers_answer
+            report.set_pool_lost(
+                "receipts", "" if do_workers_answer else "its workers do not answer the guard"
+            )
+        saved_steps = [number for receipt, number in receipts if receipt is Receipt.SAVED]
+        if saved_steps:
+            self._held_blocks.end_saves(max(saved_steps))
+        lost_loads = self._loads.judge_step(step, have_loads_arrived=(Receipt.LOADED, step) in receipts)
+        if lost_loads:
+            report.log.warning("A load from the pool has failed, so %d prompt(s) are computed", lost_loads)
+            report.count("failed_loads", lost_loads)
+
+
+def _keep_owned(table: list[int], owned: list[int]) -> list[int]:
+    """Returns a request's table with the null block wherever the request has another block now, or none."""
+    kept = [block if block == own else NULL_BLOCK for block, own in zip(table, owned, strict=False)]
+    return kept + [NULL_BLOCK] * (len(table) - len(kept))
