@@ -62,6 +62,7 @@ from kvtierd.node.stores.identities import IdentityStore, UnprovenLoad
 from kvtierd.observe.observer import Observer
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.engine import EngineDriver
+from kvtierd.plan.engines.pool_guard import with_pool_behind_guard
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.plan.units import META_ID
 from kvtierd.policy.actions import NodeActions
@@ -533,15 +534,17 @@ class Wiring:
     async def _prepare_start(self, spec: UnitSpec) -> UnitSpec:
         """Prepares the unit's home and removes its markers, then returns the final specification for the start.
 
-        That has an old revision's paths, the identity of the weights and a new log tag, where these apply. A gateway's
-        keys are recorded.
+        That has an old revision's paths, the identity of the weights, the pool behind its guard and a new log tag, where
+        these apply. A gateway's keys are recorded.
         """
         await asyncio.to_thread(homes.prepare_home, self.node.settings.paths.state, spec)
         remove_markers(self.node.state_dir, spec)
         record_keys = await self.gateway_keys.prepare_start(spec)
         record_keys()  # at once, since no process with the old keys is left
         spec = await self.identity.prepare(self.starts.redirect(spec))
-        return self.engines.log_tags.add_new_tag(spec, self._find_driver(spec.plugin or ""))
+        driver = self._find_driver(spec.plugin or "")
+        spec = with_pool_behind_guard(spec, driver)
+        return self.engines.log_tags.add_new_tag(spec, driver)
 
     async def _prepare_restart_in_place(self, spec: UnitSpec) -> Callable[[], None]:
         return await self.gateway_keys.prepare_start(spec)

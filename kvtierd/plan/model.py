@@ -265,6 +265,9 @@ class EngineSetup(Record):
     options: dict[str, str] = Field(default_factory=dict)  # name -> a digest of the value
 
 
+POOL_ARGS_VARIABLE: Final = "KVTIERD_POOL_ARGS"
+
+
 class EnginePatch(Record):
     """Code in a launch's files that mends a fault of the engine with the pool. It must never prevent a start.
 
@@ -382,6 +385,12 @@ class UnitSpec(Record):
         # It was planned by kvtierd 0.3.0 or earlier.
         call = self.talk.generation if self.talk else None
         return str(call.body.get("model", "")) if call and call.body else ""
+
+    @property
+    def pool_guard(self) -> EnginePatch | None:
+        """The patch through which alone the engine gets the pool; ``None`` also while it has L3 off."""
+        guards = (patch for patch in self.patches if patch.guards_pool)
+        return None if self.awaits_pool else next(guards, None)
 
     @property
     def metrics_urls(self) -> tuple[str, ...]:

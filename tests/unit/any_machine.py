@@ -36,7 +36,7 @@ DEADLINE_CONSTANTS = (
     "kvtierd.engines.probes.DRIVER_SECONDS",
     "kvtierd.engines.scraper.DRIVER_SECONDS",
     "kvtierd.host.inventory.FILES_TIMEOUT_SECONDS",
-    "kvtierd.plan.engines.pool_wait.CALL_SECONDS",
+    "kvtierd.plan.engines.pool_options.CALL_SECONDS",
 )
 DEADLINE_ARGUMENTS = (
     (BoundedDriver.__init__, "seconds"),

@@ -2,24 +2,21 @@
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final, Literal
 
-from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.plan.changes.digest import with_files_digest
 from kvtierd.plan.engine import EngineDriver
+from kvtierd.plan.engines.pool_options import argv_without_pool, driver_options
 from kvtierd.plan.model import FileSpec, NodePlan, UnitSpec
 from kvtierd.plan.units import allocation_seconds
 from kvtierd.settings import Settings
 
 WAIT_SECONDS: Final = 120.0
-CALL_SECONDS: Final = 5.0
 WITHOUT_POOL: Final = "started without the pool"
 """Begins the reason of an engine that is degraded for this."""
 
 AfterWait = Literal["start", "join", "restart", "wait"]
-_CALLS = DeadlineCalls()
 
 
 def pool_wait_seconds(settings: Settings, plan: NodePlan) -> float:
@@ -52,7 +49,7 @@ def why_needs_pool(spec: UnitSpec, settings: Settings, driver: EngineDriver | No
     # An engine on one host has no spanned nodes. Exactly one means that it spans hosts and the others are unknown.
     if len(spanned_nodes(spec, settings, driver)) == 1:
         return "its other parts must agree, and are not in the nodes of its [[engine]]"
-    return "its plugin cannot turn L3 off" if _argv_without_pool(spec.argv, driver) == spec.argv else ""
+    return "its plugin cannot turn L3 off" if argv_without_pool(spec.argv, driver) == spec.argv else ""
 
 
 def spanned_nodes(spec: UnitSpec, settings: Settings, driver: EngineDriver | None) -> tuple[str, ...]:
@@ -60,7 +57,7 @@ def spanned_nodes(spec: UnitSpec, settings: Settings, driver: EngineDriver | Non
 
     An engine that names no nodes gets those of the cluster, or ``("",)`` without a cluster.
     """
-    if _driver_options(driver, "multi_host_options").isdisjoint(spec.argv):
+    if driver_options(driver, "multi_host_options").isdisjoint(spec.argv):
         return ()
     engine_nodes = next((engine.nodes for engine in settings.engine if engine.name == spec.name), ())
     # Without a cluster, "" stands for this node: the result must not be empty for a multi-host engine.
@@ -69,52 +66,9 @@ def spanned_nodes(spec: UnitSpec, settings: Settings, driver: EngineDriver | Non
 
 def without_pool(spec: UnitSpec, driver: EngineDriver | None, files: Sequence[FileSpec] = ()) -> UnitSpec:
     """Returns the engine's unit with L3 off. Its digest ignores MemCache's configuration, the first of its files."""
-    argv = _argv_without_pool(spec.argv, driver)
+    argv = argv_without_pool(spec.argv, driver)
     fixed = {"l3_attach": (), "l3_detach": (), "l3_fixed": f"it {WITHOUT_POOL}"}
     talk = spec.talk and spec.talk.model_copy(update=fixed)
     off = spec.model_copy(update={"argv": argv, "talk": talk, "uses_pool": False, "awaits_pool": True})
     # launch.engine_unit puts MemCache's file first. The version ("") matters only for the MetaService's digest.
     return with_files_digest(off, [file for file in files if file.path in spec.files[1:]], "", None)
-
-
-def _argv_without_pool(argv: tuple[str, ...], driver: EngineDriver | None) -> tuple[str, ...]:
-    """Returns ``argv`` with L3 off; unchanged if the driver names no ``pool_options``, raises or hangs."""
-    return _drop_options(
-        argv, _driver_options(driver, "pool_options"), getattr(driver, "value_without_pool", None)
-    )
-
-
-@functools.lru_cache
-def _drop_options(
-    argv: tuple[str, ...], options: frozenset[str], value_to_keep: Callable[[str], str | None] | None
-) -> tuple[str, ...]:
-    """Returns ``argv`` without these options, except what ``value_to_keep`` leaves of their values.
-
-    Each option's value is the next word; ``--name=value`` is not recognised.
-
-    If ``value_to_keep`` raises or hangs, nothing is dropped.
-    """
-    new_argv: list[str] = []
-    words = iter(argv)
-    for word in words:
-        if word not in options:
-            new_argv.append(word)
-            continue
-        # Each of these options is taken to have one value, in the next word. The driver says what stays of it.
-        value = next(words, "")
-        if value and value_to_keep:
-            try:
-                remaining_value = _CALLS.call(
-                    word, functools.partial(value_to_keep, value), seconds=CALL_SECONDS
-                )
-            except Exception:  # noqa: BLE001 - a plugin may raise anything
-                return argv
-            if remaining_value:
-                new_argv += (word, str(remaining_value))
-    return tuple(new_argv)
-
-
-def _driver_options(driver: EngineDriver | None, member: str) -> frozenset[str]:
-    """Returns the option names in an optional attribute of the driver; empty if it is missing or no list."""
-    options = getattr(driver, member, ())
-    return frozenset(map(str, options) if isinstance(options, tuple | list) else ())
