@@ -22,7 +22,7 @@ def default_api_servers(args_by_name: Mapping[str, Any], env: Mapping[str, str])
         or args_by_name.get(MULTI_PORT_OPTION)
         or args_by_name.get("enable-elastic-ep")
         or _is_variable_true(env, "VLLM_USE_RUST_FRONTEND")
-        or loads_adapters_at_run_time(env)
+        or _loads_adapters_at_run_time(env)
     )
     if has_only_one:
         return 1
@@ -39,7 +39,7 @@ def decide_vllm_serve(args_by_name: Mapping[str, Any], env: Mapping[str, str], r
     time. Adds a note if the engine gets fewer servers than one might expect.
     """
     wants_several = read_count(args_by_name, API_SERVERS_OPTION, Remarks()) > 1
-    if wants_several and loads_adapters_at_run_time(env):
+    if wants_several and _loads_adapters_at_run_time(env):
         remarks.note("engine.api-servers", f"it runs one API server, since {_LORA_UPDATES} allows no more")
         return False
     default = default_api_servers(args_by_name, env)
@@ -51,7 +51,7 @@ def decide_vllm_serve(args_by_name: Mapping[str, Any], env: Mapping[str, str], r
     return wants_several or args_by_name.get(MULTI_PORT_OPTION) is True
 
 
-def loads_adapters_at_run_time(env: Mapping[str, str]) -> bool:
+def _loads_adapters_at_run_time(env: Mapping[str, str]) -> bool:
     return _is_variable_true(env, _LORA_UPDATES)
 
 

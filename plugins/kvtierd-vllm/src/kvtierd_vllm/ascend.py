@@ -17,7 +17,6 @@ from kvtierd.plugin_api import (
     ProfileSource,
     Remarks,
     Tier,
-    merge_env,
     recorded_profile,
 )
 from kvtierd_vllm.api_servers import decide_vllm_serve
@@ -38,13 +37,6 @@ from kvtierd_vllm.forms import (
     parse_major_minor,
     predates_connector,
 )
-from kvtierd_vllm.guard_plan import (
-    GUARD_KEY,
-    decide_load_guard,
-    guard_directory,
-    guard_files,
-    guarded_transfer,
-)
 from kvtierd_vllm.hosts import PartPlacement, count_workers, follower_readiness, place_part
 from kvtierd_vllm.importing import import_command
 from kvtierd_vllm.known_failures import (
@@ -53,18 +45,23 @@ from kvtierd_vllm.known_failures import (
     find_split_failure,
     find_stage_failure,
 )
-from kvtierd_vllm.kv_inputs import ascend_kv_inputs, note_runtime_adapters, with_identity
+from kvtierd_vllm.kv_inputs import ascend_kv_inputs, with_identity
 from kvtierd_vllm.kv_port import KV_PORT_PURPOSE, count_ports_of_lower_ranks
-from kvtierd_vllm.load_guard.known_code import KNOWN_CODE
 from kvtierd_vllm.model_path import KEEP_PATH_KEY, args_for_linked_model, find_link_obstacle, note_kept_path
 from kvtierd_vllm.model_support import HYBRID_MANAGER_OFF, judge_engine, judge_model, needs_hybrid_manager
-from kvtierd_vllm.patch_plan import patch_files, plan_patch
+from kvtierd_vllm.patch_plan import (
+    LOAD_GUARD_KEY,
+    guard_files,
+    note_load_guard_option,
+    plan_guard,
+    with_guard_env,
+)
 from kvtierd_vllm.pool_faults import (
     describe_cost_of_name,
     failed_load_outcome,
     find_hazards,
     layerwise_conf_file,
-    note_faults,
+    note_skipped_saves,
     with_safe_loads,
 )
 from kvtierd_vllm.pool_use import decide_pool_use, find_option_obstacle
@@ -123,9 +120,7 @@ class VllmAscendDriver(VllmServer):
 
     def profile(self, version: str | None) -> ProfileSource:
         recorded = recorded_profile("kvtierd_vllm.profiles", "vllm-ascend", version)
-        return ProfileSource(
-            start=("vllm", "serve"), tables=TABLES, files=tuple(KNOWN_CODE), recorded=recorded
-        )
+        return ProfileSource(start=("vllm", "serve"), tables=TABLES, recorded=recorded)
 
     def import_command(self, command: EngineCommand) -> ImportedEngine | None:
         """Converts a vLLM command to settings; see :func:`kvtierd_vllm.importing.import_command`."""
@@ -143,14 +138,14 @@ class VllmAscendDriver(VllmServer):
     def launch(self, context: EngineContext) -> EngineLaunch:
         """Returns the engine's command, environment and files, with notes and refusals. Starts nothing.
 
-        An engine that uses the pool may also get the load guard, the logprobs patch and a link in place of its model.
+        An engine that uses the pool also gets the pool guard, and usually a link in place of its model.
         """
         remarks = Remarks()
         context = with_rank_servers(context, remarks)
         args_by_name = with_canonical_names(context.args)
         form = choose_form(context.version, remarks)
         options = with_identity(read_options(args_by_name.get(OPTIONS_KEY), remarks))
-        options = with_safe_loads(context, args_by_name, options, remarks)
+        options = with_safe_loads(context, options, remarks)
         has_connector = not predates_connector(context.version)
         model_support = judge_engine(context, options)
         support = find_option_obstacle(context) or model_support
@@ -165,30 +160,19 @@ class VllmAscendDriver(VllmServer):
         # Differs from uses_pool only for a decode engine whose NPU driver is too old to open the pool.
         uses_pool_itself = uses_pool and can_open_pool(context, form)
         workers = _check_devices(context, placement, remarks)
+        hazards: tuple[Hazard, ...] = ()
         if uses_pool_itself:
             _check_pool(context, form, options, remarks)
-            note_runtime_adapters(context, remarks)
+            note_skipped_saves(context, options, remarks)
+            hazards = () if options.use_layerwise else find_hazards(context)
         conf = layerwise_conf_file(context, options) if uses_pool_itself else None
         files = [conf] if conf else []
         env = _build_env(context, form, placement, conf.path if conf else context.local_conf_path)
-        on_failed_load = failed_load_outcome(context, args_by_name, options)
-        hazards: tuple[Hazard, ...] = ()
-        if (
-            transfer is not None
-            and uses_pool_itself
-            and decide_load_guard(context, args_by_name, options, remarks)
-        ):
-            transfer = guarded_transfer(transfer)
+        guard = plan_guard(context, options, remarks) if uses_pool_itself else None
+        if guard is not None:
             files += guard_files(context)
-            env = merge_env(env, {"PYTHONPATH": guard_directory(context)})
-            on_failed_load = "recomputes"
-        elif uses_pool_itself:
-            note_faults(context, args_by_name, options, remarks)
-            hazards = () if options.use_layerwise else find_hazards(context)
-        patch = plan_patch(context, remarks) if uses_pool_itself else None
-        if patch is not None:
-            files += patch_files(context)
-            env = merge_env(env, {"PYTHONPATH": context.patch_directory})
+            env = with_guard_env(context, env)
+        note_load_guard_option(args_by_name, remarks)
         _check_failure_policy(context, options, transfer, remarks)
         _check_split(context, options, remarks)
         check_env(context, remarks)
@@ -213,7 +197,9 @@ class VllmAscendDriver(VllmServer):
             *quiet_access_log_argv(context),
             *stop_argv,
             *render_args(
-                args, remarks, handled={OPTIONS_KEY, L3_KEY, GUARD_KEY, KEEP_PATH_KEY, *placement.handled}
+                args,
+                remarks,
+                handled={OPTIONS_KEY, L3_KEY, LOAD_GUARD_KEY, KEEP_PATH_KEY, *placement.handled},
             ),
             *(("--kv-transfer-config", transfer.to_json()) if transfer else ()),
         )
@@ -235,13 +221,13 @@ class VllmAscendDriver(VllmServer):
             rank_ports=list_rank_ports(context),
             rank_of=identify_whole_engine(args_by_name),
             clients=workers if uses_pool_itself else 0,
-            on_failed_load=on_failed_load,
+            on_failed_load=failed_load_outcome(
+                context, options, uses_pool=uses_pool_itself, is_guarded=guard is not None
+            ),
             hazards=hazards,
-            cost_of_model_name=describe_cost_of_name(context, args_by_name, options)
-            if uses_pool_itself
-            else "",
+            cost_of_model_name=describe_cost_of_name(context, options) if uses_pool_itself else "",
             pool_support=support,
-            patches=(patch,) if patch is not None and placement.has_scheduler else (),
+            patches=(guard,) if guard is not None else (),
             kv_inputs=ascend_kv_inputs(context, options) if separates_keys else None,
             readiness=follower_readiness(placement, READY_SECONDS)
             if placement.headless

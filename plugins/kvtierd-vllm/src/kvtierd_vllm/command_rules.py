@@ -169,6 +169,7 @@ def _check_loads(line: EngineLine, policy: str) -> Iterator[Outcome]:
     role = next(
         (name for name, kv_role in ROLES.items() if kv_role == line.connectors[0].get("kv_role")), "both"
     )
+    # An engine that 0.6.0 or earlier has started may have a connector that prevents the deadlock.
     is_guarded = any("Guarded" in str(connector.get("kv_connector")) for connector in line.connectors)
     if (
         is_asynchronous

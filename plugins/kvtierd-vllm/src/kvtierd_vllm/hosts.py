@@ -50,11 +50,6 @@ class PartPlacement:
     ports: Mapping[str, int] = dataclasses.field(default_factory=dict)
     handled: frozenset[str] = frozenset()
 
-    @property
-    def has_scheduler(self) -> bool:
-        """Whether an EngineCore runs on this node. A part may have only API servers, or only workers."""
-        return self.workers != 0 and (not self.headless or self.ready_line == _CORE_READY)
-
 
 def count_workers(args_by_name: Mapping[str, Any], remarks: Remarks) -> int | None:
     """Returns the number of workers on each host, which need a device each.

@@ -6,8 +6,7 @@ import json
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from kvtierd.plugin_api import IDENTITY_MARK, EngineContext, KvInputs, Remarks
-from kvtierd_vllm.api_servers import loads_adapters_at_run_time
+from kvtierd.plugin_api import IDENTITY_MARK, EngineContext, KvInputs
 from kvtierd_vllm.arguments import options_in_effect, with_canonical_names
 from kvtierd_vllm.model_support import HYBRID_MANAGER_OFF
 from kvtierd_vllm.transfer import TransferOptions
@@ -70,20 +69,6 @@ def ascend_kv_inputs(context: EngineContext, transfer: TransferOptions) -> KvInp
     """
     inputs = _build_kv_inputs(context, lambda flat_args: _ascend_options(context, transfer, flat_args))
     return inputs.model_copy(update={"options": inputs.options | _find_layer_grouping(context, transfer)})
-
-
-def note_runtime_adapters(context: EngineContext, remarks: Remarks) -> None:
-    """Adds a note if the engine may load adapters through the API.
-
-    The identity is made before, and vLLM hashes only their names.
-    """
-    if loads_adapters_at_run_time(context.env):
-        remarks.note(
-            "engine.runtime-adapters",
-            "adapters that are loaded at run time share their blocks by name, so two adapters under one name give wrong"
-            " answers, even after a restart. It is safe to give each version of an adapter a new name, or to list it in"
-            f" {_ADAPTERS}",
-        )
 
 
 def _find_layer_grouping(context: EngineContext, transfer: TransferOptions) -> dict[str, Any]:

@@ -1,56 +1,70 @@
-"""Decides whether an engine gets ``kvtierd_vllm.logprobs_patch``, and brings the patch to the engine.
+"""Decides whether an engine gets the pool guard (``kvtierd_vllm.pool_guard``), and brings the guard to the engine.
 
-vLLM finds the patch through an entry point on PYTHONPATH, and the command line does not name it. So an engine whose copy
-is missing or damaged starts all the same.
+vLLM finds the guard through an entry point on PYTHONPATH, and the command line does not name it. So an engine whose copy
+is missing or damaged starts all the same, without the pool.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from importlib import resources
-from typing import Final
+from typing import Any, Final
 
-from kvtierd.plugin_api import EngineContext, EnginePatch, FileSpec, Remarks, entry_point_files
-from kvtierd_vllm.arguments import options_in_effect
-from kvtierd_vllm.forms import parse_major_minor
-from kvtierd_vllm.logprobs_patch import MARKER_NAME
-from kvtierd_vllm.schedulers import find_other_scheduler
+from kvtierd.plugin_api import EngineContext, EnginePatch, FileSpec, Remarks, entry_point_files, merge_env
+from kvtierd_vllm.pool_guard.report import REPORT_NAME
+from kvtierd_vllm.transfer import TransferOptions
 
-PLUGIN_NAME: Final = "kvtierd_logprobs_patch"
-_HARM: Final = (
-    "a request with prompt_logprobs, or with echo and logprobs, ends the engine if it hits the pool"
-)
-# From this version on, vLLM's scheduler has the condition. The schedulers that vllm-ascend puts in its place do not.
-_MENDED_SINCE: Final = (0, 32)
-# Read at import, for the reason that ``guard_plan`` gives.
-_SOURCE: Final = resources.files("kvtierd_vllm").joinpath("logprobs_patch.py").read_text(encoding="utf-8")
+PLUGIN_NAME: Final = "kvtierd_pool_guard"
+LOAD_GUARD_KEY: Final = "load-guard"  # of ``args``; it has no effect
+_ALLOWED_PLUGINS: Final = "VLLM_PLUGINS"  # if it is set, vLLM loads no others
+_HARM: Final = "a failed load or a slow save can give wrong answers or hang the engine"
+# Read at import: a daemon whose packages are being upgraded must not plan with the next release's files, since it
+# would take them for a change by the operator.
+_SOURCES: Final = {
+    file.name: file.read_text(encoding="utf-8")
+    for file in resources.files("kvtierd_vllm.pool_guard").iterdir()
+    if file.name.endswith(".py")
+}
 
 
-def plan_patch(context: EngineContext, remarks: Remarks) -> EnginePatch | None:
-    """Returns the patch for an engine with the pool; ``None`` if it needs none, or ``patch_engines`` is off.
-
-    Adds a note on the harm if that setting or ``VLLM_PLUGINS`` keeps a needed patch out. With ``VLLM_PLUGINS``, the
-    patch is returned all the same.
-    """
-    if not _may_have_logprobs_fault(context):
-        return None
+def plan_guard(context: EngineContext, options: TransferOptions, remarks: Remarks) -> EnginePatch | None:
+    """Returns the guard for an engine with the pool; ``None``, with a note, if the settings keep it out."""
+    backend = options.store_options().get("backend", "memcache")
     if not context.allows_patches:
-        remarks.note("engine.unpatched", f"{_HARM}, since [node] patch_engines is off")
-        return None
-    if PLUGIN_NAME not in context.env.get("VLLM_PLUGINS", PLUGIN_NAME).split(","):
-        remarks.note("engine.unpatched", f"{_HARM}; add {PLUGIN_NAME} to its VLLM_PLUGINS to prevent that")
-    return EnginePatch(name="logprobs patch", marker_name=MARKER_NAME, harm=_HARM)
+        cause = "[node] patch_engines is off"
+    elif backend != "memcache":
+        cause = f"its backend is {backend}"
+    else:
+        return EnginePatch(name="pool guard", marker_name=REPORT_NAME, harm=_HARM, guards_pool=True)
+    remarks.note("engine.unpatched", f"it has no pool guard, since {cause}: {_HARM}")
+    return None
 
 
-def patch_files(context: EngineContext) -> tuple[FileSpec, ...]:
-    """Returns a copy of the patch, with the metadata of an installed package."""
-    return entry_point_files(context.patch_directory, PLUGIN_NAME, _SOURCE, group="vllm.general_plugins")
+def guard_files(context: EngineContext) -> tuple[FileSpec, ...]:
+    """Returns a copy of the guard with the metadata of an installed package, for an engine that cannot see kvtierd."""
+    directory = context.patch_directory
+    as_module = entry_point_files(directory, PLUGIN_NAME, "", group="vllm.general_plugins")
+    metadata = [file for file in as_module if ".dist-info/" in file.path]
+    modules = [
+        FileSpec(path=f"{directory}/{PLUGIN_NAME}/{name}", content=text)
+        for name, text in sorted(_SOURCES.items())
+    ]
+    return (*modules, *metadata)
 
 
-def _may_have_logprobs_fault(context: EngineContext) -> bool:
-    """Returns whether the engine's version is unknown or has the fault, or its scheduler is replaced.
+def with_guard_env(context: EngineContext, env: Mapping[str, str]) -> dict[str, str]:
+    """Returns the environment with which vLLM finds the guard and may load it."""
+    guarded = merge_env(env, {"PYTHONPATH": context.patch_directory})
+    if _ALLOWED_PLUGINS in guarded:
+        names = [*filter(None, guarded[_ALLOWED_PLUGINS].split(",")), PLUGIN_NAME]
+        guarded[_ALLOWED_PLUGINS] = ",".join(dict.fromkeys(names))
+    return guarded
 
-    The patch does no harm to an engine without the fault.
-    """
-    version = parse_major_minor(context.version or "")
-    has_other_scheduler = bool(find_other_scheduler(options_in_effect(context), context.env))
-    return version is None or version < _MENDED_SINCE or has_other_scheduler
+
+def note_load_guard_option(args_by_name: Mapping[str, Any], remarks: Remarks) -> None:
+    """Adds a note if the settings have ``load-guard``."""
+    if LOAD_GUARD_KEY in args_by_name:
+        remarks.note(
+            "engine.option-dropped",
+            f"args.{LOAD_GUARD_KEY} has no effect, since the pool guard does its work; remove it",
+        )

@@ -36,7 +36,7 @@ _ASCEND_RESERVES_SINCE: Final = (0, 30)
 _RESERVES_FOR_DRAFTS_SINCE: Final = (0, 32)  # vLLM pull request 57104
 
 
-def find_other_scheduler(options: Mapping[str, Any], env: Mapping[str, str]) -> str:
+def _find_other_scheduler(options: Mapping[str, Any], env: Mapping[str, str]) -> str:
     """Returns the option or variable that replaces vLLM's scheduler; "" if none does."""
     if options.get("scheduler-cls"):
         return "scheduler-cls"
@@ -52,7 +52,7 @@ def find_other_scheduler(options: Mapping[str, Any], env: Mapping[str, str]) -> 
 def describe_deadlock(
     version: str | None, role: str, options: Mapping[str, Any], env: Mapping[str, str]
 ) -> str:
-    """Returns how this engine would hang with ``load_async`` and without the load guard; "" if no hang is known.
+    """Returns how this engine would hang with ``load_async``; "" if no hang is known.
 
     ``options`` are by canonical name.
     """
@@ -60,7 +60,7 @@ def describe_deadlock(
     # A decode engine's handover is asynchronous in any case, so the pool's option adds no risk.
     if release is None or role == "decode":
         return ""
-    other_scheduler = find_other_scheduler(options, env)
+    other_scheduler = _find_other_scheduler(options, env)
     if release < _VLLM_RESERVES_SINCE:
         engine = f"vllm-ascend {version}"
     elif release == _REPLACES_PREFILL_SCHEDULER and role == "prefill":
