@@ -62,7 +62,8 @@ class HeldBlocks:
         if not self._saving:
             free(blocks, *arguments, **named)
             return
-        held, others = [], []
+        held: list[Any] = []
+        others: list[Any] = []
         for block in blocks:
             is_being_saved = any(block.block_id in block_ids for block_ids in self._saving.values())
             (held if is_being_saved else others).append(block)

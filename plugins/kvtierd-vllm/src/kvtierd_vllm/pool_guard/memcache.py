@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from types import ModuleType
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from . import report
 
@@ -38,6 +38,26 @@ class Supervisor(Protocol):
     def note_failed_load(self) -> None: ...
 
 
+class _Preparation(NamedTuple):
+    """The keys that a worker cannot load layer by layer."""
+
+    gone: set[str]
+    unleased: set[str]
+
+
+class _LostBlock:
+    """Stands in for MemCache's description of a key that has gone. Nothing is copied from its address."""
+
+    def size(self) -> int:
+        return 1
+
+    def gva_list(self) -> list[int]:
+        return [1]
+
+    def type_list(self) -> list[int]:
+        return []
+
+
 class PoolAccess:
     """Wraps the methods of MemCache's store. Each wrapper gets the real method first.
 
@@ -51,7 +71,7 @@ class PoolAccess:
         self.allows_lookups = False
         self.supervisor: Supervisor | None = None
         self.is_used = False
-        self._preparation = threading.local()
+        self._thread = threading.local()
         # A layer-wise copy has its lease from an earlier call.
         self._load_deadline = math.inf
         self._save_deadline = math.inf
@@ -83,17 +103,21 @@ class PoolAccess:
 
     @contextlib.contextmanager
     def preparing_loads(self) -> Iterator[None]:
-        """Counts it as a failed load if this thread finds a key gone meanwhile. Some versions only log that."""
-        self._preparation.missing = missing = set[str]()
+        """Counts it as a failed load if this thread finds a key gone meanwhile, and hides that from the connector.
+
+        For a hybrid model, some versions would only log it and others would end the engine.
+        """
+        self._thread.preparation = preparation = _Preparation(gone=set(), unleased=set())
         try:
             yield
         finally:
-            del self._preparation.missing
-        if missing:
+            del self._thread.preparation
+        if preparation.gone or preparation.unleased:
+            self._load_deadline = -math.inf  # so that this step copies nothing
             self._note_failed_load()
 
-    def _missing_keys(self) -> set[str]:
-        return getattr(self._preparation, "missing", set())
+    def _preparation(self) -> _Preparation | None:
+        return getattr(self._thread, "preparation", None)
 
     def _may_save(self) -> bool:
         return self.supervisor is not None and self.supervisor.may_save()
@@ -117,9 +141,14 @@ class PoolAccess:
     def _locate(self, locate: Any, keys: Sequence[str], *arguments: Any, **named: Any) -> Any:
         asked = keys if self.allows_lookups else [_ABSENT_KEY] * len(keys)
         places = locate(asked, *arguments, **named)
-        found = {key for key, place in zip(keys, places or (), strict=False) if place and place.size() > 0}
-        self._missing_keys().update(set(keys) - found)
-        return places
+        preparation = self._preparation()
+        if preparation is None:
+            return places
+        found = {
+            key: place for key, place in zip(keys, places or (), strict=False) if place and place.size() > 0
+        }
+        preparation.gone.update(set(keys) - found.keys())
+        return [found.get(key, _LostBlock()) for key in keys]
 
     # -- whole blocks
 
@@ -149,11 +178,13 @@ class PoolAccess:
     def _lease(self, lease: Any, keys: Sequence[str], lease_ms: int = 0) -> Any:
         self._load_deadline = _end_of_lease(lease_ms)
         codes = lease(keys, lease_ms)
+        preparation = self._preparation()
+        if preparation is None:
+            return codes
         leased = {key for key, code in zip(keys, codes, strict=False) if code == 0}
-        missing = self._missing_keys()
-        missing.update(keys)
-        missing.difference_update(leased)  # the connector tries some keys again
-        return codes
+        preparation.unleased.update(keys)
+        preparation.unleased.difference_update(leased)  # the connector tries some keys again
+        return [0 if key in preparation.gone else code for key, code in zip(keys, codes, strict=False)]
 
     def _allocate(self, allocate: Any, keys: Sequence[str], sizes: Any, *options: Any) -> Any:
         """``options`` are the medium and the lease, in the versions of MemCache that have them."""
@@ -170,7 +201,8 @@ class PoolAccess:
         """Always returns success, since some versions end the engine at any other code."""
         deadline = time.monotonic() + LEASE_SECONDS
         if direct in _FROM_POOL:
-            has_arrived = copy(addresses, buffers, sizes, direct, *rest) == 0
+            has_lease = time.monotonic() < self._load_deadline
+            has_arrived = has_lease and copy(addresses, buffers, sizes, direct, *rest) == 0
             if not has_arrived or time.monotonic() > min(deadline, self._load_deadline):
                 self._note_failed_load()
             return 0

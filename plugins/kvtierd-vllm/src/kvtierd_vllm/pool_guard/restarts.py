@@ -17,7 +17,7 @@ from .hooks import require
 def make_repeatable_request(make: Any, *arguments: Any, **named: Any) -> Any:
     """Returns vLLM's request, with the means to make it anew."""
     request = make(*arguments, **named)
-    request.kvtierd_make_again = functools.partial(make, *arguments, **named)
+    request.kvtierd_make_again = functools.partial(make_repeatable_request, make, *arguments, **named)
     return request
 
 
