@@ -44,7 +44,9 @@ def split_off_pool(argv: tuple[str, ...], driver: EngineDriver | None) -> tuple[
     return closed, json.dumps(pool_args)
 
 
-def with_pool_behind_guard(spec: UnitSpec, driver: EngineDriver | None, *, offers_pool: bool = True) -> UnitSpec:
+def with_pool_behind_guard(
+    spec: UnitSpec, driver: EngineDriver | None, *, offers_pool: bool = True
+) -> UnitSpec:
     """Returns what is executed for a unit whose identity is filled in. The digest stays.
 
     A unit without a guard is unchanged. Without ``offers_pool``, the guard is not told of the pool either.

@@ -4,14 +4,20 @@ The test creates one of these files in ``$LAB_HOOKS``:
 
 - ``METHOD``: the next call of that method renames it to ``paused``, and waits until the test has removed that.
 - ``lose-RANK``: that rank's next load first removes one of its keys from the pool, and renames the file to ``lost-RANK``.
+- ``lose-save``: the next save finds no room, and the file is removed.
+- ``slow-saves``: each save begins later by the seconds in this file.
 - ``hide-failures``: loads of vllm-ascend report success, for the control that shows the harm.
 - ``fail-transfer``: SGLang's next handover fails, and the file is removed. With ``fail-transfers`` all do, also on vLLM.
 - ``skip-transfers``: vLLM's handovers copy nothing and report success, for the control that shows the harm.
 
-The engine creates ``saved-RANK`` after each save, and ``scheduled-ahead`` when vLLM schedules a request's next step
-before it has the token of the previous one. ``scheduler`` has the classes of vLLM's scheduler.
+With ``$LAB_FORGET_MISSES``, a layer-wise scheduler does not remember a miss for 30 s.
+
+The engine creates ``pid-RANK`` for each worker, ``saved-RANK`` after each save, and ``scheduled-ahead`` when vLLM
+schedules a request's next step before it has the token of the previous one. ``scheduler`` has the classes of vLLM's
+scheduler.
 """
 
+import contextlib
 import functools
 import importlib.machinery
 import os
@@ -23,6 +29,10 @@ HOOKS = Path(os.environ["LAB_HOOKS"])
 LONGEST_PAUSE_SECONDS = 60
 LOADS = ("batch_get_into_layers", "batch_get_into")
 SAVES = ("batch_put_from_layers", "batch_put_from", "batch_write_finish")
+REFUSALS = {
+    "batch_put_from_layers": -1,
+    "batch_alloc": 0,
+}  # what the first call of a save gets from a full pool
 
 
 def pause_if_asked(method):
@@ -41,17 +51,45 @@ def own_rank():
     return torch.distributed.get_rank()
 
 
-def load(store, method, keys, *arguments, **named):
+def initialise(store, method, device_id, init_bm=True):
+    store.is_worker = init_bm
+    if init_bm:
+        (HOOKS / f"pid-{own_rank()}").write_text(str(os.getpid()))
+    return method(device_id) if init_bm else method(device_id, init_bm)
+
+
+def lose_if_asked(store, keys):
     rank = own_rank()
     asked = HOOKS / f"lose-{rank}"
-    if asked.exists() and store.remove(keys[len(keys) // 2]) == 0:
+    if asked.exists() and store.remove(keys[-1]) == 0:  # a sliding window needs only the last blocks
         asked.rename(HOOKS / f"lost-{rank}")
+
+
+def locate(store, method, keys, *arguments):
+    """In a worker, that is the first call of a layer-wise load."""
+    if store.is_worker:
+        pause_if_asked("layer-wise-load")
+        lose_if_asked(store, keys)
+    return method(keys, *arguments)
+
+
+def load(store, method, keys, *arguments, **named):
+    lose_if_asked(store, keys)
     results = method(keys, *arguments, **named)
     return [0] * len(results) if (HOOKS / "hide-failures").exists() else results
 
 
-def save(method, *arguments, **named):
-    results = method(*arguments, **named)
+def begin_save(method, refusal, keys, *arguments, **named):
+    with contextlib.suppress(FileNotFoundError):
+        (HOOKS / "lose-save").unlink()
+        return [refusal] * len(keys)
+    return method(keys, *arguments, **named)
+
+
+def save(method, keys, *arguments, **named):
+    with contextlib.suppress(FileNotFoundError):
+        time.sleep(float((HOOKS / "slow-saves").read_text()))
+    results = method(keys, *arguments, **named)
     (HOOKS / f"saved-{own_rank()}").touch()
     return results
 
@@ -61,8 +99,14 @@ def watch_store(module):
         def __getattribute__(self, name):
             pause_if_asked(name)
             attribute = super().__getattribute__(name)
+            if name == "init":
+                return functools.partial(initialise, self, attribute)
+            if name == "batch_get_key_info":
+                return functools.partial(locate, self, attribute)
             if name in LOADS:
                 return functools.partial(load, self, attribute)
+            if name in REFUSALS:
+                attribute = functools.partial(begin_save, attribute, REFUSALS[name])
             if name in SAVES:
                 return functools.partial(save, attribute)
             return attribute
@@ -81,6 +125,11 @@ def watch_scheduler(module):
         update(scheduler, step)
 
     module.Scheduler._update_after_schedule = watched_update
+
+
+def forget_misses(module):
+    if os.environ.get("LAB_FORGET_MISSES"):
+        module.KVPoolScheduler._lw_hit_cache_ttl = property(lambda _: 0.0, lambda *_: None)
 
 
 def watch_transfers(module):
@@ -117,6 +166,7 @@ WATCHERS = {
     "mooncake.engine": watch_mooncake,
     "sglang.srt.disaggregation.ascend.transfer_engine": watch_transfers,
     "vllm.v1.core.sched.scheduler": watch_scheduler,
+    "vllm_ascend.distributed.kv_transfer.kv_pool.ascend_store.pool_scheduler": forget_misses,
 }
 
 

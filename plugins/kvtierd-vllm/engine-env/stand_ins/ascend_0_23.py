@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import importlib
+from typing import Any
 
 import ascend_scheduler
 import cpu_worker
@@ -23,4 +25,19 @@ def register() -> None:
     backend.MemcacheBackend.set_device = lambda _: None  # PyTorch has no device "npu:RANK" here
     Runner._allocate_kv_cache_tensors = cpu_worker.with_device_memory(Runner._allocate_kv_cache_tensors)
     cpu_worker.copy_outputs_without_a_device()
+    _announce_attention()
     several_ranks.register()
+
+
+def _announce_attention() -> None:
+    """With use_layerwise, the next layer is loaded once attention runs; the attention back end says when that is."""
+    from vllm.v1.attention.backends.cpu_attn import CPUAttentionBackendImpl
+
+    forward = CPUAttentionBackendImpl.forward
+
+    @functools.wraps(forward)
+    def announced(*arguments: Any, **named: Any) -> Any:
+        importlib.import_module("vllm_ascend.memcache_comm_fence").record_attention_compute_start()
+        return forward(*arguments, **named)
+
+    CPUAttentionBackendImpl.forward = announced

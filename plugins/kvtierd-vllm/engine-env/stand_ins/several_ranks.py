@@ -1,4 +1,4 @@
-"""Tensor and data parallelism and asynchronous scheduling on a CPU, for vLLM 0.23 and later."""
+"""Tensor, pipeline and data parallelism and asynchronous scheduling on a CPU, for vLLM 0.23 and later."""
 
 from __future__ import annotations
 
@@ -20,6 +20,23 @@ def register() -> None:
     cpu_worker.sleep_between_steps()
     cpu_worker.configure_as_on_an_npu()
     _configure_data_parallel_ranks_alike()
+    _give_later_stages_their_buffer()
+
+
+def _give_later_stages_their_buffer() -> None:
+    """A stage gets the buffer for the previous one's output in the runner's trial run, which a CPU leaves out."""
+    from vllm.distributed.parallel_state import get_pp_group
+    from vllm.v1.worker.cpu_model_runner import CPUModelRunner
+
+    load_model = CPUModelRunner.load_model
+
+    def load_with_buffer(runner: Any, *arguments: Any, **named: Any) -> None:
+        load_model(runner, *arguments, **named)
+        if not get_pp_group().is_first_rank:
+            make_buffer = runner.model.make_empty_intermediate_tensors
+            runner.intermediate_tensors = make_buffer(runner.max_num_tokens, runner.dtype, runner.device)
+
+    CPUModelRunner.load_model = load_with_buffer
 
 
 def _configure_data_parallel_ranks_alike() -> None:

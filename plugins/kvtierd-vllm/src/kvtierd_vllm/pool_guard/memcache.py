@@ -75,9 +75,8 @@ class PoolAccess:
         # A layer-wise copy has its lease from an earlier call.
         self._load_deadline = math.inf
         self._save_deadline = math.inf
-        self._unfinished: dict[
-            str, bool
-        ] = {}  # the keys of layer-wise saves, and whether every copy has arrived
+        # The keys of the layer-wise saves under way that have skipped no layer, with the code of their copies.
+        self._unfinished: dict[str, int] = {}
 
     def guard_class(self, store_class: Any) -> Any:
         """Returns a subclass of MemCache's store whose calls pass this object."""
@@ -192,7 +191,7 @@ class PoolAccess:
             return [0] * len(keys)  # as from a full pool
         self._save_deadline = _end_of_lease(options[1] if len(options) > 1 else 0)
         addresses = allocate(keys, sizes, *options)
-        self._unfinished |= {key: True for key, address in zip(keys, addresses, strict=False) if address > 0}
+        self._unfinished |= {key: 0 for key, address in zip(keys, addresses, strict=False) if address > 0}
         return addresses
 
     def _copy_layer(
@@ -206,21 +205,29 @@ class PoolAccess:
             if not has_arrived or time.monotonic() > min(deadline, self._load_deadline):
                 self._note_failed_load()
             return 0
-        may_copy = self._may_save() and time.monotonic() < self._save_deadline
-        has_arrived = may_copy and copy(addresses, buffers, sizes, direct, *rest) == 0
-        if may_copy and time.monotonic() > min(deadline, self._save_deadline):
+        if not self._may_save() or time.monotonic() > self._save_deadline:
+            self._unfinished.clear()
+            return 0
+        code = copy(addresses, buffers, sizes, direct, *rest)
+        if time.monotonic() > min(deadline, self._save_deadline):
             _report_late_save()
-        if not has_arrived:
-            self._unfinished = dict.fromkeys(self._unfinished, False)
+        if code != 0:
+            self._unfinished = dict.fromkeys(self._unfinished, code)
         return 0
 
     def _publish(self, finish: Any, keys: Sequence[str], codes: Sequence[int]) -> list[int]:
-        """Publishes only the keys of which every layer has arrived. Always returns success, as ``_copy_layer`` does."""
+        """Tells MemCache how these saves have ended. Always returns success, as ``_copy_layer`` does.
+
+        A key that has skipped a layer is left open: no lookup finds it, and the next save can fill it at once.
+        """
         may_save = self._may_save()
-        is_whole = {key: self._unfinished.pop(key, False) and may_save for key in keys}
-        whole = {key: code for key, code in zip(keys, codes, strict=True) if is_whole[key]}
-        if whole:
-            finish(list(whole), list(whole.values()))
+        results = {}
+        for key, code in zip(keys, codes, strict=True):
+            own_code = self._unfinished.pop(key, None)
+            if may_save and own_code is not None:
+                results[key] = own_code or code
+        if results:
+            finish(list(results), list(results.values()))
         return [0] * len(keys)
 
 

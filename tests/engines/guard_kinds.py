@@ -1,0 +1,81 @@
+"""The engines of the guard's table: each version of vllm-ascend with each way to load."""
+
+import contextlib
+import dataclasses
+import functools
+import json
+import shutil
+import tempfile
+from pathlib import Path
+
+from tests.engines.connector_lab import ConnectorLab, Wanted
+from tests.guide import programs
+from tests.support.environments import VLLM_ASCEND_0_13, environment
+from tests.support.nodes import merge
+
+WINDOW_TOKENS = 256
+# Prompts are computed in chunks, and a few of them fill L1.
+COMMON = {
+    "args": {
+        "enable-prefix-caching": True,
+        "max-model-len": 1664,
+        "max-num-batched-tokens": 256,
+        "num-gpu-blocks-override": 30,
+    },
+    "env": {"VLLM_SERVER_DEV_MODE": "1", "LAB_FORGET_MISSES": "1"},
+}
+# A kind's name is made of these words. Without any, the engine has the driver's defaults.
+SETTINGS = {
+    "sync": {"args": {"kv-transfer": {"load_async": False}}},
+    "async": {"args": {"kv-transfer": {"load_async": True}}},
+    "layer": {"args": {"kv-transfer": {"use_layerwise": True}}},
+    "ahead": {"args": {"async-scheduling": True}},  # the default from 0.14 on
+    "balance": {"args": {"additional-config": {"enable_balance_scheduling": True}}},
+    "tp2": {"args": {"tensor-parallel-size": 2, "distributed-executor-backend": "mp"}},
+    "pp2": {"args": {"pipeline-parallel-size": 2, "distributed-executor-backend": "mp"}},
+    "hybrid": {},  # a Gemma, in which one of two layers has a sliding window
+    "window": {},  # a Mistral, in which every layer has one
+    "default": {},
+}
+
+
+@contextlib.contextmanager
+def running_kinds(version, kinds, *, guarded):
+    """Yields a node with an engine of each kind. Its policy is off, so that no healing hides a wrong block."""
+    with tempfile.TemporaryDirectory(prefix="kinds-") as scratch:
+        python = programs.vllm_python("1.3.0", Path(scratch)) if version == "0.13" else None
+        devices = iter(range(16))
+        wanted = [_want(version, kind, Path(scratch), python, devices) for kind in kinds]
+        lab = ConnectorLab(wanted, {"node": {"patch_engines": guarded}, "policy": {"dry_run": True}})
+        for each in wanted:
+            lab[each.name].model = each.settings.get("model", lab[each.name].model)
+            lab[each.name].ranks = len(each.settings["devices"])
+        with lab:
+            yield lab
+
+
+def _want(version, kind, scratch, python, devices):
+    words = kind.split("-")
+    ranks = 2 if {"tp2", "pp2"} & set(words) else 1
+    own = {"devices": [next(devices) for _ in range(ranks)]}
+    if python:
+        cache = environment(VLLM_ASCEND_0_13) / "cache"
+        own |= {"python": python, "model": programs.generated_model(), "env": {"VLLM_CACHE_ROOT": cache}}
+    if "window" in words:
+        own["model"] = _make_mistral(scratch / kind)
+    settings = functools.reduce(merge, [SETTINGS[word] for word in words], merge(COMMON, own))
+    wanted = Wanted(kind, "async" if version == "0.30" else "v023", settings=settings)
+    return dataclasses.replace(wanted, kind="window") if "hybrid" in words else wanted
+
+
+def _make_mistral(directory):
+    """A Mistral has the Llama's weights."""
+    shutil.copytree(programs.generated_model(), directory)
+    file = directory / "config.json"
+    changes = {
+        "model_type": "mistral",
+        "architectures": ["MistralForCausalLM"],
+        "sliding_window": WINDOW_TOKENS,
+    }
+    file.write_text(json.dumps(json.loads(file.read_text()) | changes))
+    return directory

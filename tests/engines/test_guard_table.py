@@ -1,0 +1,97 @@
+"""Real vllm-ascend engines against faults of the pool, with the guard and, as the control, without it."""
+
+import concurrent.futures
+import os
+import threading
+
+import pytest
+
+from tests.engines import guard_faults as faults
+from tests.engines.guard_kinds import running_kinds
+
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
+
+KINDS = {
+    "0.13": ("default", "ahead-tp2", "async", "window-ahead"),
+    "0.23": ("default", "sync", "layer", "hybrid", "hybrid-layer"),
+    "0.30": (
+        *("default", "sync-balance", "layer", "hybrid", "hybrid-async", "hybrid-layer", "window"),
+        *("sync-tp2", "sync-pp2"),
+    ),
+}
+if os.environ.get("ONLY_KINDS"):
+    KINDS = {v: tuple(os.environ["ONLY_KINDS"].split()) for v in KINDS}
+
+
+def run_fault(lab, fault, kinds, reference):
+    """Returns the tally of each engine. They run side by side, since they mostly wait."""
+    subjects = [faults.Subject(lab[kind]) for kind in kinds]
+    meeting = threading.Barrier(len(kinds), lambda: faults.kill_holder(lab.node), timeout=faults.HANG_SECONDS)
+
+    def run(subject):
+        with subject.until_it_hangs():
+            fault(subject, meeting.wait)
+
+    with concurrent.futures.ThreadPoolExecutor(len(kinds)) as threads:
+        list(threads.map(run, subjects))
+    return {kind: subject.judge(reference) for kind, subject in zip(kinds, subjects, strict=True)}
+
+
+def record(version, fault, tallies, *, guarded):
+    for kind, tally in tallies.items():
+        faults.ROWS.setdefault((version, kind, guarded), {})[fault.__name__] = tally
+
+
+@pytest.fixture(scope="module", params=KINDS)
+def guarded(request):
+    with running_kinds(request.param, KINDS[request.param], guarded=True) as lab:
+        yield request.param, lab
+
+
+@pytest.mark.parametrize("fault", faults.FAULTS)
+def test_with_the_guard_no_answer_is_wrong_and_no_engine_hangs(guarded, fault, reference):
+    version, lab = guarded
+
+    tallies = run_fault(lab, fault, KINDS[version], reference)
+
+    record(version, fault, tallies, guarded=True)
+    assert [kind for kind, tally in tallies.items() if tally.wrong or tally.hangs] == []
+    assert [kind for kind, engine in lab.engines.items() if engine.unit.restarts] == []
+    if fault is not faults.all_at_random:  # there, a preempted request may be unable to begin again
+        assert [kind for kind, tally in tallies.items() if tally.failed] == []
+    if fault is not faults.lost_save:  # behind a sliding window, the gap stays
+        assert [kind for kind, tally in tallies.items() if not tally.hits] == []
+
+
+@pytest.mark.parametrize(
+    ("version", "harms"),
+    [
+        ("0.13", {"default": [(faults.key_gone, "wrong"), (faults.killed_holder, "wrong")]}),
+        (
+            "0.23",
+            {"hybrid": [(faults.failing_copies, "wrong")], "default": [(faults.clients_leave, "hangs")]},
+        ),
+        (
+            "0.30",
+            {
+                "hybrid": [
+                    (faults.slow_saves, "wrong"),
+                    (faults.lost_save, "wrong"),
+                    (faults.key_gone, "wrong"),
+                ],
+                "sync-balance": [(faults.clients_leave, "wrong")],  # as is every hit
+                "default": [(faults.clients_leave, "hangs")],
+            },
+        ),
+    ],
+)
+def test_without_the_guard_answers_are_wrong_and_engines_hang(version, harms, reference):
+    unharmed = []
+    with running_kinds(version, list(harms), guarded=False) as lab:
+        for kind, expected in harms.items():
+            for fault, harm in expected:
+                tallies = run_fault(lab, fault, [kind], reference)
+                record(version, fault, tallies, guarded=False)
+                if not getattr(tallies[kind], harm):
+                    unharmed.append((kind, fault.__name__))
+    assert unharmed == []
