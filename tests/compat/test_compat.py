@@ -22,8 +22,8 @@ WHAT_TO_DO = """
 Gone or changed since {release}; people and programs use it:
 {lines}
 
-Keep the old name and its meaning beside the new one. Only when a wrong result was corrected: add it to
-tests/compat/accepted.toml with the reason."""
+Keep a name that the user docs show, with its meaning. If they do not show it, or users gain by the change: add it to
+tests/compat/accepted.toml with the reason, and any upgrade step to CHANGELOG.md."""
 
 
 @pytest.mark.slow
