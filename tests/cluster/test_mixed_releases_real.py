@@ -10,11 +10,13 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
-CEILINGS = {"0.2.0": "64MB", "0.3.0": "1TB", "0.4.0": "1TB", "0.5.0": "1TB"}
+CEILINGS = {"0.2.0": "64MB", "0.3.0": "1TB", "0.4.0": "1TB", "0.5.0": "1TB", "0.6.0": "1TB"}
 # The release, and the master: on node a that is the release, and on b this checkout.
 # Only 0.2.0 has the old ceilings, so the checks try it with both masters.
 CASES = [
-    pytest.param("0.5.0", "a"),
+    pytest.param("0.6.0", "a"),
+    pytest.param("0.6.0", "b", marks=pytest.mark.release),
+    pytest.param("0.5.0", "a", marks=pytest.mark.search),
     pytest.param("0.5.0", "b", marks=pytest.mark.release),
     pytest.param("0.4.0", "a", marks=pytest.mark.release),
     pytest.param("0.4.0", "b", marks=pytest.mark.search),

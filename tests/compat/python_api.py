@@ -12,6 +12,8 @@ import typing
 from pathlib import Path
 from typing import Any
 
+from pydantic import BaseModel
+
 from tests.compat.words import MODULES, hints, parameters, plain, type_words
 
 RELEASED = sorted((Path(__file__).parent / "released").glob("*.json"))
@@ -21,7 +23,7 @@ PAGES = sorted((Path(__file__).parents[2] / "docs").glob("plugin*.md"))
 def python_api() -> dict[str, Any]:
     """Every public name that a module gives, also those that it has from elsewhere in kvtierd."""
     found = {}
-    for name in MODULES:
+    for name in (*MODULES, "kvtierd.plugin_api"):
         module = importlib.import_module(name)
         things = {
             n: getattr(module, n, None) for n in {*dir(module), *_earlier(name)} if not n.startswith("_")
@@ -66,6 +68,8 @@ def _described(thing: Any) -> Any:
         return {"type": sorted(type_words(thing if typing.get_origin(thing) else type(thing)))}
     if issubclass(thing, enum.Enum):
         return {"members": {member.name: {"value": plain(member.value)} for member in thing}}
+    if issubclass(thing, BaseModel):
+        thing.model_rebuild()  # a model that is built at its first use has no signature of its own before
     kinds = hints(thing)
     made = {**hints(thing.__init__), **kinds}
     attributes, methods = {n: sorted(type_words(k)) for n, k in kinds.items() if n[0] != "_"}, {}

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from kvtierd.plan.engine import API_VERSION, OLDEST_API_VERSION
+from kvtierd.testing.checks import CHECKS
 from tests.compat.commands import kvtierctl_options, kvtierd_options
 from tests.compat.grpc_names import grpc_names
 from tests.compat.matched_words import codes_and_variables, entry_points, pytest_options
@@ -39,6 +40,7 @@ def surface() -> dict[str, Any]:
             "gRPC": grpc_names(),
             "Python": python_api(),
             "plugins of API version": {"min": OLDEST_API_VERSION, "max": API_VERSION},
+            "conformance rules": sorted(rule.name for rule in CHECKS),
             "entry points": entry_points(),
             "pytest": pytest_options(),
             "doctor": doctor_checks(),

@@ -7,9 +7,11 @@ the newest sample, and write beside the tests of the older samples what this one
 anew: it is what users have.
 
 ``node/`` is a node that was upgraded in the middle of its work: its policy has changed a threshold and added a holder, one
-action was cut off, its engine runs without L3, the pool was stopped by hand, the node is paused. ``cluster/`` is from the
-master of three nodes. ``host/`` has what only root or systemd makes real. ``units.zip`` is that kvtierd's own code of the
-processes that outlive an upgrade, shims and endpoints. Words between @ stand for what differs from machine to machine.
+action was cut off, its engine runs without L3, the pool was stopped by hand, the node is paused. ``gateway/`` is a node
+whose gateway has a key and whose engine has weights, after a crash and a failed change; its ``kept/`` has a run of ``bench``
+and a recording of the policy. ``cluster/`` is from the master of three nodes. ``host/`` has what only root or systemd makes
+real. ``units.zip`` is that kvtierd's own code of the processes that outlive an upgrade, shims and endpoints. Words between @
+stand for what differs from machine to machine.
 """
 
 from __future__ import annotations
@@ -39,8 +41,10 @@ from kvtierd.units.procfs import boot_id
 from kvtierd.units.systemd.record import UnitRecords
 from kvtierd.workload.stream import complete
 from tests.cluster.policy_lab import POLICY, Traffic, policy_events
+from tests.e2e.model_files import write_model
 from tests.support.cluster_lab import Cluster
 from tests.support.demo_node import kvtierctl
+from tests.support.gateway_lab import GatewayNode
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
@@ -63,6 +67,7 @@ OUTLIVE = ("kvtierd.endpoint.__main__", "kvtierd.units.shim.keeper", "kvtierd.un
 def main(sample: Path) -> None:
     """Makes all of it."""
     make_node(sample / "node")
+    make_gateway(sample / "gateway")
     make_cluster(sample / "cluster")
     make_host(sample / "host")
     keep_code(sample / "units.zip")
@@ -89,11 +94,39 @@ def make_node(to: Path) -> None:
             kvtierctl(node, "stop", unit)
         kvtierctl(node, "pause", "--reason", "its DIMMs are being replaced")
         node.stop_daemon()
-        for file in (
-            node.settings,
-            *node.directory.glob("state/**/*"),
-            *node.directory.glob("run/**/*.json"),
-        ):
+        keep_node(node, to)
+
+
+def make_gateway(to: Path) -> None:
+    """A node that has served through its gateway, and whose engine has crashed and then failed with a change."""
+    node = GatewayNode(count=1)
+    key, dataset, kept = (node.directory / name for name in ("api.key", "questions.jsonl", "kept"))
+    key.write_text("the-key-of-a-sample-" * 2)
+    key.chmod(0o600)
+    dataset.write_text('{"question": "What does a sample hold?", "answer": ""}\n' * 4)
+    write_model(node.directory / "model")
+    engine = {"model": node.directory / "model"}
+    node.configure({"gateway": {"api_key_file": key}, "engine": {"ref": engine}})
+    with node:
+        load = ("--dataset", str(dataset), "--api", "completions", "--max-tokens", "4")
+        server = ("--url", node.url, "--api-key-file", str(key))
+        kvtierctl(node, "bench", "run", *server, *load, "--output", str(kept / "run"))
+        crashed = node.pid("engine-ref")
+        os.kill(crashed, signal.SIGKILL)
+        wait_until(lambda: node.unit("engine-ref").automatic_restarts, 60, "the engine's restart")
+        node.wait_ready()
+        kvtierctl(node, "policy", "record", str(kept / "snapshots.jsonl"))
+        node.configure({"engine": {"ref": {"env": {"PYTHONMALLOC": "unknown"}}}})
+        node.client.reload(restart_changed=True)
+        wait_until(lambda: node.unit("engine-ref").state == "failed", 400, "the change has failed")
+        node.stop_daemon()
+        keep_node(node, to)
+
+
+def keep_node(node: RealNode, to: Path) -> None:
+    """Copies the settings and the stored files of a node whose daemon has ended."""
+    for pattern in (node.settings.name, "state/**/*", "run/**/*.json", "kept/**/*"):
+        for file in node.directory.glob(pattern):
             if file.is_file() and "emulation" not in file.parts and file.suffix != ".lock":
                 keep(file, to / file.relative_to(node.directory), node)
 

@@ -40,6 +40,20 @@ CASES = {
     "A5 with MemCache 1.2": case(engine(), host="a5-8", meta={"version": "1.2.1"}),
     "MemCache 1.0": case(engine(), meta={"version": "1.0.0"}, **TWO_NODES),
 }
+# Engines into which 0.6.0 puts code of its own or options for their loads, each with a word that its plan then has.
+PATCHED_CASES = {
+    "load guard": (
+        case(engine(version="0.13.0", args={"load-guard": True}), host="a2-2cards-with-0.13"),
+        "GuardedAscendStoreConnector",
+    ),
+    "0.13": (case(engine(version="0.13.0")), "logprobs_patch"),
+    "0.23": (case(engine(args={"kv-transfer": {"hybrid": False}})), "load_async"),
+    "0.30": (case(engine(version="0.30.0", args={"kv-transfer": {"hybrid": False}})), "recompute"),
+    "container": (
+        case(engine(runner="docker", image="vllm-memcache"), host="a2-8cards-with-images"),
+        "logprobs_patch",
+    ),
+}
 
 
 @pytest.fixture(
@@ -55,11 +69,21 @@ def version(request):
 
 @pytest.fixture(scope="module")
 def stored(version, tmp_path_factory):
-    """The cases as the release's own code plans them."""
-    source = unpack(version, tmp_path_factory.mktemp("release") / "source")
+    return plan_with_release(version, CASES, tmp_path_factory.mktemp("release"))
+
+
+@pytest.fixture(scope="module")
+def stored_with_patches(tmp_path_factory):
+    cases = {name: planned for name, (planned, _) in PATCHED_CASES.items()}
+    return plan_with_release("0.6.0", cases, tmp_path_factory.mktemp("release"))
+
+
+def plan_with_release(version, cases, directory):
+    """Returns the cases as the release's own code plans them."""
+    source = unpack(version, directory / "source")
     env = {"PYTHONPATH": ":".join(map(str, [source, *source.glob("plugins/*/src")]))}
     argv = [sys.executable, "-P", plan_as_stored.__file__]
-    return json.loads(subprocess.check_output(argv, input=json.dumps(CASES), env=env, text=True))
+    return json.loads(subprocess.check_output(argv, input=json.dumps(cases), env=env, text=True))
 
 
 def engines_of(plan):
@@ -68,18 +92,30 @@ def engines_of(plan):
 
 @pytest.mark.parametrize("name", CASES)
 def test_neither_the_upgrade_nor_a_later_apply_restarts_or_moves_an_engine(version, stored, name):
-    released = restore_plan(stored[name]["plan"])
-    running = stored[name]["digests"]
+    check_engines_stay(CASES[name], stored[name], must_have_changed=version in BEFORE_0_4)
+
+
+@pytest.mark.parametrize("name", PATCHED_CASES)
+def test_an_engine_keeps_running_with_the_patches_of_0_6_0(stored_with_patches, name):
+    planned, word = PATCHED_CASES[name]
+    assert word in json.dumps(stored_with_patches[name]["plan"]["units"])
+    check_engines_stay(planned, stored_with_patches[name], must_have_changed=False)
+
+
+def check_engines_stay(planned, stored_case, *, must_have_changed):
+    """Plans the case again, as the upgrade and then a later apply do."""
+    released = restore_plan(stored_case["plan"])
+    running = stored_case["digests"]
     assert engines_of(released)
     before = released
     for same_settings in (True, False):
-        plan = plan_as_stored.plan(*CASES[name], earlier=before, running=before.pool, resize=True)
+        plan = plan_as_stored.plan(*planned, earlier=before, running=before.pool, resize=True)
         plan = plan.model_copy(update={"made_by": "today"})
         plan = accept_pre_upgrade_digests(plan, before, running, same_settings=same_settings)
         assert plan.pool.ceilings == released.pool.ceilings
         for old in engines_of(released):
             unit = plan.unit(old.id)
-            if version in BEFORE_0_4:
+            if must_have_changed:
                 assert unit.digest != running[old.id], "the case must be one that has changed"
             assert unit.accepts(running[old.id])
             assert unit.ports == old.ports

@@ -13,7 +13,7 @@ import pytest
 
 from kvtierd.base.events import EventLog
 from kvtierd.base.state_file import StateFile
-from kvtierd.base.state_formats import BOOT, HEALING, RESTARTS, TRAFFIC, TRIAL
+from kvtierd.base.state_formats import BOOT, GATEWAY_ACCESS, HEALING, RESTARTS, TRAFFIC, TRIAL
 from kvtierd.cluster import coordination
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.cluster.election.config import ElectorConfig
@@ -32,6 +32,7 @@ from kvtierd.host.hugepages.ledger import HugepageLedger, LedgerEntry
 from kvtierd.host.hugepages.manager import HugepageManager
 from kvtierd.memcache.health import ExpectedPool
 from kvtierd.node.host_setup import load_stored_plan
+from kvtierd.node.preview.gateway_access import GatewayAccess
 from kvtierd.node.stores.applied_settings import AppliedSettings
 from kvtierd.node.stores.identities import IdentityStore
 from kvtierd.observe.logs.follow import Position, PositionStore
@@ -39,6 +40,7 @@ from kvtierd.plan.engine_profile import EngineProfile
 from kvtierd.policy import controller
 from kvtierd.policy.healing.healer import _StoredHealingState
 from kvtierd.policy.limits import ChargedAction
+from kvtierd.policy.recording import format_snapshot_line, parse_snapshot_line
 from kvtierd.pool.client_recovery import ClientRecovery, MetaServiceState, PoolClient
 from kvtierd.pool.clients.watch import ClientWatcher
 from kvtierd.pool.controller import PoolController
@@ -56,10 +58,13 @@ from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.reconcile.started_specs import StartedSpecs
 from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.systemd.record import UnitRecords
+from kvtierd.workload.load.results import read_requests, read_result
 from tests.compat.stored_sample import open_sample
 from tests.support.act_lab import FakeActions
 
-in_every_whole_sample = pytest.mark.parametrize("sample", ["d7d3cdf", "8dcd927", "db51fff", "3d34c8b"])
+in_every_whole_sample = pytest.mark.parametrize(
+    "sample", ["d7d3cdf", "8dcd927", "db51fff", "3d34c8b", "19439cf"]
+)
 
 
 @pytest.fixture
@@ -102,6 +107,7 @@ def test_the_plan_in_force(node: Path) -> None:
         ("8dcd927", [356.043903192, 386.055718708, 391.261186324]),
         ("db51fff", [288.047295556, 318.080542259, 323.2583722]),
         ("3d34c8b", [2798.046134079, 2828.050206552, 2833.261367683]),
+        ("19439cf", [250.028435443, 280.030405252, 285.257816927]),
     ],
 )
 async def test_what_the_policy_has_done_lately(
@@ -138,6 +144,7 @@ async def test_what_the_policy_has_done_lately(
         ("8dcd927", "78d396b746cc9ed7", False),
         ("db51fff", "8cc409b2a0682686", False),
         ("3d34c8b", "36e128c8bd3f7d4e", True),
+        ("19439cf", "b00dce982cc2b080", True),
     ],
 )
 def test_what_is_known_of_the_pool(node: Path, instance: str, recovering: bool) -> None:
@@ -160,6 +167,7 @@ def test_what_is_known_of_the_pool(node: Path, instance: str, recovering: bool) 
         ("8dcd927", Position(inode=2253353, offset=971481, mark=(128, 811194022), inside=False)),
         ("db51fff", Position(inode=2180187, offset=807593, mark=(128, 2051138660), inside=False)),
         ("3d34c8b", Position(inode=2425814, offset=2318700, mark=(128, 79842248), inside=False)),
+        ("19439cf", Position(inode=2261741, offset=2611316, mark=(128, 3146489539), inside=False)),
     ],
 )
 def test_how_far_logs_were_read(node: Path, position: Position) -> None:
@@ -174,6 +182,7 @@ def test_how_far_logs_were_read(node: Path, position: Position) -> None:
         ("8dcd927", "e54c64110d465fef", 6641, "073d43941d9189ba", 1798464274.3850763, 1798464381.5252113),
         ("db51fff", "9544c7cfd2192d52", 6340, "6d83d0132f446674", 1798689838.6950943, 1798689953.9543536),
         ("3d34c8b", "ed6cd12c2e03c49f", 22419, "10598f3849a22c0e", 1798947925.0909436, 1798948034.1728473),
+        ("19439cf", "562a77423b49478a", 6021, "359188dfd181f1e3", 1799142016.5974019, 1799142123.8878493),
     ],
 )
 async def test_how_units_ended(
@@ -222,28 +231,37 @@ def test_hugepages_that_were_raised_and_a_change_that_was_cut_off(sample: str, t
 
 
 @pytest.mark.parametrize(
-    ("sample", "incarnation"),
+    ("sample", "master", "incarnation"),
     [
-        ("d7d3cdf", 395067667991871),
-        ("8dcd927", 3530092977700804),
-        ("db51fff", 3165522209346329),
-        ("3d34c8b", 2534685499930381),
+        ("d7d3cdf", "c", 395067667991871),
+        ("8dcd927", "c", 3530092977700804),
+        ("db51fff", "c", 3165522209346329),
+        ("3d34c8b", "c", 2534685499930381),
+        ("19439cf", "b", 4186875128456492),
     ],
 )
-def test_a_voter_s_memory_the_fence_and_a_master_by_name(cluster: Path, incarnation: int) -> None:
-    config = ElectorConfig("lab", "c", ("a", "b", "c"))
+def test_a_voter_s_memory_the_fence_and_a_master_by_name(
+    cluster: Path, master: str, incarnation: int
+) -> None:
+    config = ElectorConfig("lab", master, ("a", "b", "c"))
     assert EpochStore(cluster / "epoch.json", config).load() == EpochState(
-        epoch=1, granted_to="c", granted_incarnation=incarnation, promise_seconds=7.333333333333334,
+        epoch=1, granted_to=master, granted_incarnation=incarnation, promise_seconds=7.333333333333334,
         incarnation=incarnation,
     )  # fmt: skip
     seen = SeenEpochStore(cluster / "seen-epoch.json", "lab")
-    assert (seen.load(), seen.master) == (1, "c")
+    assert (seen.load(), seen.master) == (1, master)
     assert MasterStore(cluster / "master.json", "lab").load() == MasterRecord(epoch=3, master="b", named="a")
 
 
 @pytest.mark.parametrize(
     ("sample", "until_seconds"),
-    [("d7d3cdf", 540.286488), ("8dcd927", 428.602276), ("db51fff", 370.129136), ("3d34c8b", 2867.619481)],
+    [
+        ("d7d3cdf", 540.286488),
+        ("8dcd927", 428.602276),
+        ("db51fff", 370.129136),
+        ("3d34c8b", 2867.619481),
+        ("19439cf", 317.260536),
+    ],
 )
 def test_a_lease_that_the_guard_still_enforces(
     cluster: Path, monkeypatch: pytest.MonkeyPatch, until_seconds: float
@@ -279,7 +297,7 @@ def test_where_clients_without_endpoints_were_led(cluster: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("sample", "instance", "meta", "holder", "holder_rank", "engine", "engine_rank"),
+    ("sample", "instance", "meta", "holder", "holder_rank", "engine_ranks"),
     [
         (
             "d7d3cdf",
@@ -287,8 +305,7 @@ def test_where_clients_without_endpoints_were_led(cluster: Path) -> None:
             ProcessIdentity(2247, 52708),
             ProcessIdentity(22095, 38541),
             0,
-            ProcessIdentity(22143, 38581),
-            3,
+            {ProcessIdentity(22143, 38581): 3},
         ),
         (
             "8dcd927",
@@ -296,8 +313,7 @@ def test_where_clients_without_endpoints_were_led(cluster: Path) -> None:
             ProcessIdentity(14365, 41594),
             ProcessIdentity(14522, 41665),
             0,
-            ProcessIdentity(14701, 41973),
-            3,
+            {ProcessIdentity(14701, 41973): 3},
         ),
         (
             "db51fff",
@@ -305,8 +321,7 @@ def test_where_clients_without_endpoints_were_led(cluster: Path) -> None:
             ProcessIdentity(19432, 35747),
             ProcessIdentity(19672, 35847),
             1,
-            ProcessIdentity(19817, 36170),
-            3,
+            {ProcessIdentity(19817, 36170): 3},
         ),
         (
             "3d34c8b",
@@ -314,9 +329,9 @@ def test_where_clients_without_endpoints_were_led(cluster: Path) -> None:
             ProcessIdentity(4191, 285674),
             ProcessIdentity(4340, 285726),
             0,
-            ProcessIdentity(4474, 286040),
-            5,
+            {ProcessIdentity(4474, 286040): 5},
         ),
+        ("19439cf", 7758870901648581347, ProcessIdentity(25294, 30651), ProcessIdentity(25442, 30687), 0, {}),
     ],
 )
 def test_the_endpoint_s_epochs_and_clients(
@@ -325,8 +340,7 @@ def test_the_endpoint_s_epochs_and_clients(
     meta: ProcessIdentity,
     holder: ProcessIdentity,
     holder_rank: int,
-    engine: ProcessIdentity,
-    engine_rank: int,
+    engine_ranks: dict[ProcessIdentity, int],
 ) -> None:
     state = EndpointState(None, purge_on_unclean=True, cluster="lab")
     StateSaver(cluster / "endpoint-state.json", state).restore()
@@ -339,19 +353,20 @@ def test_the_endpoint_s_epochs_and_clients(
     }
     assert clients == {
         holder: ("python", True, True, holder_rank, True, False),
-        engine: ("python", True, True, engine_rank, False, False),
+        **{engine: ("python", True, True, rank, False, False) for engine, rank in engine_ranks.items()},
     }
 
 
-def test_a_plan_with_a_gateway(tmp_path: Path) -> None:
-    node = open_sample("cd3b8ac/node", tmp_path)
+@pytest.mark.parametrize(("source", "unit_count"), [("cd3b8ac/node", 6), ("19439cf/gateway", 5)])
+def test_a_plan_with_a_gateway(source: str, unit_count: int, tmp_path: Path) -> None:
+    node = open_sample(source, tmp_path)
     plan = load_stored_plan(load_settings(node / "kvtierd.toml"), pytest.fail)
     stored = json.loads((node / "state" / "plan.json").read_text())
-    assert (len(plan.units), plan.gateway.unit) == (6, "kvtier-gateway-main")
+    assert (len(plan.units), plan.gateway.unit) == (unit_count, "kvtier-gateway-main")
     assert list(lost(stored, plan.model_dump(mode="json"))) == []
 
 
-@pytest.mark.parametrize("sample", ["cd3b8ac", "8dcd927", "db51fff", "3d34c8b"])
+@pytest.mark.parametrize("sample", ["cd3b8ac", "8dcd927", "db51fff", "3d34c8b", "19439cf"])
 def test_what_units_were_started_with(node: Path) -> None:
     for unit in load_stored_plan(load_settings(node / "kvtierd.toml"), pytest.fail).units:
         started = StartedSpecs(node / "run", pytest.fail).load(unit.id)
@@ -374,7 +389,10 @@ def test_prepared_disks_and_the_options_of_an_engine(tmp_path: Path) -> None:
     assert list(lost(stored, EngineProfile.from_stored(stored).model_dump(mode="json"))) == []
 
 
-@pytest.mark.parametrize("source", ["db51fff/node", "db51fff/trouble", "3d34c8b/node", "3d34c8b/trouble"])
+@pytest.mark.parametrize(
+    "source",
+    ["db51fff/node", "db51fff/trouble", "3d34c8b/node", "3d34c8b/trouble", "19439cf/node", "19439cf/gateway"],
+)
 def test_the_histories_of_changes_and_settings(source: str, tmp_path: Path) -> None:
     state = open_sample(source, tmp_path) / "state"
     changes = AttemptTracker(node_of(state), IdentityStore(state, pytest.fail)).record
@@ -403,15 +421,19 @@ def test_the_weights_and_partners_of_an_engine_on_two_hosts(sample: str, digest:
 @pytest.mark.parametrize(
     ("directory", "state_format", "record_class"),
     [
-        pytest.param("trouble/state", TRAFFIC, _StoredTraffic, id="traffic"),
-        pytest.param("trouble/state", HEALING, _StoredHealingState, id="healing"),
-        pytest.param("trouble/run", RESTARTS, _StoredRestarts, id="restarts"),
-        pytest.param("trouble/run", BOOT, _StoredBoot, id="boot"),
-        pytest.param("trial/state", TRIAL, TrialRecord, id="trial"),
+        pytest.param("3d34c8b/trouble/state", TRAFFIC, _StoredTraffic, id="traffic"),
+        pytest.param("3d34c8b/trouble/state", HEALING, _StoredHealingState, id="healing"),
+        pytest.param("3d34c8b/trouble/run", RESTARTS, _StoredRestarts, id="restarts"),
+        pytest.param("3d34c8b/trouble/run", BOOT, _StoredBoot, id="boot"),
+        pytest.param("3d34c8b/trial/state", TRIAL, TrialRecord, id="trial"),
+        pytest.param("19439cf/gateway/state", TRAFFIC, _StoredTraffic, id="traffic-0.6.0"),
+        pytest.param("19439cf/gateway/run", RESTARTS, _StoredRestarts, id="restarts-0.6.0"),
+        pytest.param("19439cf/gateway/run", BOOT, _StoredBoot, id="boot-0.6.0"),
+        pytest.param("19439cf/gateway/run", GATEWAY_ACCESS, GatewayAccess, id="gateway-access"),
     ],
 )
-def test_the_records_that_0_5_0_added_or_extended(directory, state_format, record_class, tmp_path):
-    path = open_sample(f"3d34c8b/{directory}", tmp_path) / state_format.name
+def test_the_records_that_came_or_grew_since_0_5_0(directory, state_format, record_class, tmp_path):
+    path = open_sample(directory, tmp_path) / state_format.name
     stored = json.loads(path.read_text())
     read = StateFile(path, state_format, pytest.fail).load(record_class.from_stored, None)
     assert list(lost(stored, {"version": 1} | read.model_dump(mode="json"))) == []
@@ -421,3 +443,24 @@ def test_the_tags_in_the_logs_of_running_engines(tmp_path):
     tags = LogTags(open_sample("3d34c8b/trouble/run/log-tags.json", tmp_path), pytest.fail)
     assert tags.tag_of("kvtier-engine-ref") == "[kv:25fd806482a4] "
     assert tags.tag_of("kvtier-engine-ref2") == "[kv:70e33ab4d600] "
+
+
+def test_the_identity_in_the_keys_of_an_engine_with_weights(tmp_path):
+    state = open_sample("19439cf/gateway/state", tmp_path)
+    spec = SimpleNamespace(id="kvtier-engine-ref", digest="7d11f9891ab36883")
+    assert IdentityStore(state, pytest.fail).identity_at_start(spec).in_keys == "5cce82c4c4f146f800ce4194"
+
+
+def test_a_run_of_bench(tmp_path):
+    run = open_sample("19439cf/gateway/kept/run", tmp_path)
+    assert list(lost(json.loads((run / "result.json").read_text()), read_result(run))) == []
+    stored = [json.loads(line) for line in (run / "requests.jsonl").read_text().splitlines()]
+    assert len(stored) == 4
+    assert list(lost(stored, [request.as_dict() for request in read_requests(run)])) == []
+
+
+def test_a_recording_of_the_policy(tmp_path):
+    open_sample("19439cf/gateway/kept/snapshots.jsonl", tmp_path)
+    (line,) = (tmp_path / "snapshots.jsonl").read_text().splitlines()
+    read = json.loads(format_snapshot_line(parse_snapshot_line(line, 1)))
+    assert list(lost(json.loads(line), read)) == []

@@ -31,6 +31,7 @@ SHIM_STARTERS = {
     "8dcd927": "kvtierd.units.shim.start",
     "db51fff": "kvtierd.units.shim.start",
     "3d34c8b": "kvtierd.units.shim.start",
+    "19439cf": "kvtierd.units.shim.start",
 }
 ENGINE, ENDPOINT = "kvtier-engine-ref", "kvtier-endpoint-main"
 LAUNCHER = "import sys; sys.path.append(sys.argv[1]); from {} import main; main()"
