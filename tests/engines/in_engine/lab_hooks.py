@@ -3,7 +3,7 @@
 The test creates one of these files in ``$LAB_HOOKS``:
 
 - ``METHOD``: the next call of that method renames it to ``paused``, and waits until the test has removed that.
-- ``lose-RANK``: that rank's next load first removes one of its keys from the pool, and renames the file to ``lost-RANK``.
+- ``lose-RANK``: that rank's next load first removes one of its keys from the pool, and replaces the file by ``lost-RANK``.
 - ``lose-save``: the next save finds no room, and the file is removed.
 - ``slow-saves``: each save begins later by the seconds in this file.
 - ``hide-failures``: loads of vllm-ascend report success, for the control that shows the harm.
@@ -62,7 +62,8 @@ def lose_if_asked(store, keys):
     rank = own_rank()
     asked = HOOKS / f"lose-{rank}"
     if asked.exists() and store.remove(keys[-1]) == 0:  # a sliding window needs only the last blocks
-        asked.rename(HOOKS / f"lost-{rank}")
+        asked.unlink(missing_ok=True)  # the test may have taken its order back
+        (HOOKS / f"lost-{rank}").touch()
 
 
 def locate(store, method, keys, *arguments):

@@ -62,6 +62,8 @@ class Loads:
         wrap(self._scheduler.connector, "update_state_after_alloc", self._admit)
         wrap(self._store, "update_state_after_alloc", self._note_hit)
         wrap(self._store, "request_finished", self._end_in_store)
+        if hasattr(self._store, "request_finished_all_groups"):
+            wrap(self._store, "request_finished_all_groups", self._end_in_store)
         wrap(self._scheduler, "finish_requests", self._abort)
 
     @property

@@ -190,7 +190,10 @@ class SchedulerGuard:
         try:
             for save in saves:
                 if self._loads.is_loading(save.req_id):
-                    save.can_save = False  # some versions would save the blocks while they load
+                    # Some versions would save the blocks while they load. If the connector has pinned any for this
+                    # save, it must go through with it to unpin them.
+                    save.can_save = getattr(save, "event_id", None) is not None
+                    may_save &= not save.can_save
                     continue
                 request = self._scheduler.requests.get(save.req_id)
                 is_named = not self._may_get_adapters if request is None else self._is_named_by_keys(request)
