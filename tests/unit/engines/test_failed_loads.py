@@ -13,10 +13,14 @@ SUMMARY = "Failed to get 2 keys out of 7. error_codes=[-1]. Check key existence 
 KEYS = "Failed to get key ['m@ab', 'm@cd', 'm@ef'],res:[0, -3102, -3102]"
 
 
-def by_ranks(text, number=1, ranks=("TP0", "TP1")):
-    return [
-        f"(Worker_{rank} pid=7) ERROR 01-02 03:04:05 [memcache_backend.py:{number}] {text}" for rank in ranks
-    ]
+def by_ranks(text, number=1, ranks=("TP0", "TP1"), file="memcache_backend.py"):
+    return [f"(Worker_{rank} pid=7) ERROR 01-02 03:04:05 [{file}:{number}] {text}" for rank in ranks]
+
+
+LEASES_FAILED = [
+    *by_ranks("load_gvas: key=m@ab lease failed result=-1", 473, file="gva.py"),
+    *by_ranks("load_gvas: key=m@cd lease failed after query result=-1", 512, file="gva.py"),
+]
 
 
 def count(lines, loads=None, read=None, now_seconds=0.0):
@@ -46,6 +50,8 @@ def test_early_releases_log_each_key_and_log_saves_in_the_same_words(load, save)
         (by_ranks(SUMMARY, ranks=("DP0_TP0", "DP0_TP1", "DP1_TP0", "DP1_TP1")), 2),
         ([by_ranks(f"Failed to get key ['m@ab@{layer}'],res:[-1]", 82)[0] for layer in range(4)], 1),
         (by_ranks("load_gvas: req=r group=0 lease failed result=1, block_id=3 load failed") * 3, 1),
+        (LEASES_FAILED + by_ranks("Memcache load preparation failed for r", 383, file="gva.py"), 1),
+        (by_ranks("Memcache save preparation failed for r", 116, file="gva.py"), 0),
         (by_ranks("[KVPOOL] batch_copy load(G2L) FAILED res=1") * 3, 1),
         (by_ranks("[KVPOOL] batch_copy save(L2G) FAILED res=1"), 0),
         (by_ranks("Failed to put 2 keys out of 7. error_codes=[-1]."), 0),

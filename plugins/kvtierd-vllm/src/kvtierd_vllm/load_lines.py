@@ -1,5 +1,7 @@
 """Finds failed loads from the pool in the log of vLLM and of vllm-ascend 0.13 to 0.35. No I/O.
 
+The pool guard reports failed loads by itself, so this is for the engines without it.
+
 - Up to 0.20, each rank writes ``Failed to get key [all keys],res:[all results]`` once for each key that has failed.
 - From 0.21 on, each rank writes ``Failed to get N keys out of M`` once. Layer-wise loads have other lines from 0.23 on.
 - vLLM's scheduler adds a line for the requests that it recomputes or fails, if the connector tells it of them.
@@ -35,10 +37,13 @@ _WORKER: Final = re.compile(
 )
 # As a warning, this beginning is always a failure. Its last words may be on a later line, behind the request's id.
 _LOST_ADDRESS: Final = re.compile(r"load_gvas: req=(?P<request>\S{0,200})")
+# 0.35's line for a layer-wise load whose keys are gone. Its warnings on single leases ("load_gvas: key=") are not read:
+# this line follows them, unless the load has found other keys and succeeds.
+_UNPREPARED: Final = re.compile(r"Memcache load preparation failed for (?P<request>\S{0,200})")
 # Without DP: its engines have requests of their own, so their failures add up.
 _RANK: Final = re.compile(r"_((?:PP|PCP|TP|DCP)\d+)")
 _PID: Final = re.compile(r"\((?:Worker|RayWorkerWrapper) pid=(\d+)")
-_LOADING_FILES: Final = ("_backend.py", "kv_transfer.py", "pool_worker.py", "scheduler.py")
+_LOADING_FILES: Final = ("_backend.py", "kv_transfer.py", "pool_worker.py", "gva.py", "scheduler.py")
 # The API server loads nothing, but a process that it has forked writes its own name after the server's.
 _API_SERVER: Final = re.compile(r"\(A(?:PI|pi)Server[^()]{0,80}\)[^(]*$")
 
@@ -58,7 +63,8 @@ def read_failed_load(text: str) -> EngineObservation | None:
     if record.file.endswith("scheduler.py"):
         match = _SCHEDULER.match(record.message)
     else:
-        match = _WORKER.match(record.message) or _LOST_ADDRESS.match(record.message)
+        message = record.message
+        match = _WORKER.match(message) or _LOST_ADDRESS.match(message) or _UNPREPARED.match(message)
     return _read_failure_summary(match, record.prefix) if match else None
 
 
@@ -67,7 +73,12 @@ def _read_custom_format(text: str) -> EngineObservation | None:
 
     Text that may be a client's gives ``None``. kvtierd later counts such a report only with a sign outside the log.
     """
-    match = _OTHER_KEY_LIST.search(text) or _WORKER.search(text) or _SCHEDULER.search(text)
+    match = (
+        _OTHER_KEY_LIST.search(text)
+        or _WORKER.search(text)
+        or _UNPREPARED.search(text)
+        or _SCHEDULER.search(text)
+    )
     if match is None:
         return None
     prefix = text[: match.start()]
