@@ -83,6 +83,6 @@ def test_a_container_gets_the_computed_answer_from_the_pool_in_another(boot):
         computed["logprobs"]["token_logprobs"], abs=0.001
     )
 
-    # The logprobs patch has reached the container: this request must not hit.
+    # The pool guard has reached the container: this request must not hit.
     assert ask(host, prompt_logprobs=0)[1] == 0
-    assert "logprobs patch" not in host.run("kvtierctl", "status", "--json")
+    assert "pool guard" not in host.run("kvtierctl", "status", "--json")

@@ -264,11 +264,10 @@ def test_decode_engines_open_the_pool_where_the_driver_can(
     assert (refused(asked), "engine.decode-pool" in noted(asked)) == ([], not opens)
 
 
-def test_recompute_is_warned_of_or_left_out_where_it_does_not_work() -> None:
+def test_recompute_is_kept_unless_the_version_ignores_it() -> None:
     made = with_transfer({"kv_load_failure_policy": "recompute"}, version="0.22.1rc1")
     assert transfer(made)["kv_load_failure_policy"] == "recompute"
     assert refused(made) == []
-    assert "wrong answer" in made.notes[0].message
     useless = with_transfer({"kv_load_failure_policy": "recompute"}, version="0.13.0")
     assert (refused(useless), noted(useless)) == ([], ["engine.option-dropped"])
     assert "kv_load_failure_policy" not in transfer(useless)

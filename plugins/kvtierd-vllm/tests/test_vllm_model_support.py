@@ -65,7 +65,7 @@ def test_a_name_gives_no_block_size():
 @pytest.mark.parametrize("model", [{"model": "/w/DeepSeek-V4.1"}, {"config": {"model_type": "deepseek_v41"}}])
 def test_the_successor_of_v4_stays_hybrid_and_keeps_its_keys(model):
     made = launch({"disable-hybrid-kv-cache-manager": True}, **model)
-    assert made.on_failed_load == "ignores"
+    assert "load_async" not in option(made, "--kv-transfer-config")
     assert made.kv_inputs.options["disable-hybrid-kv-cache-manager"] is True
 
 
@@ -89,7 +89,8 @@ def test_recompute_is_refused_by_the_file_and_never_by_a_name(directory, config,
 
 
 def test_a_model_with_full_attention_recomputes_under_any_name():
-    assert launch(config=LLAMA, model="/w/DeepSeek-V4-distilled").on_failed_load == "recomputes"
+    made = launch(config=LLAMA, model="/w/DeepSeek-V4-distilled")
+    assert '"load_async":true' in option(made, "--kv-transfer-config")
 
 
 def test_the_operator_and_the_models_file_overrule_its_name():
@@ -147,12 +148,6 @@ def test_synchronous_loads_are_noted_where_they_lose_later_turns():
     assert not is_noted("0.30.0", hybrid=True, load_async=True)
     assert not is_noted("0.30.0", hybrid=False)
     assert not is_noted("0.23.0", hybrid=True)
-
-
-def test_adapters_at_run_time_are_noted_only_with_the_pool():
-    env = {"VLLM_ALLOW_RUNTIME_LORA_UPDATING": "True"}
-    assert noted(launch(env=env)) == ["engine.runtime-adapters"]
-    assert noted(launch({"l3": "off"}, env=env)) == []
 
 
 @pytest.mark.parametrize(

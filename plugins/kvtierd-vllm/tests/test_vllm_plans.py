@@ -252,6 +252,16 @@ def test_a_hubs_name_gets_one_note_with_the_command_that_removes_it(changes, com
     assert 'args.served-model-name = "Qwen/Qwen3-32B"' in note.message
 
 
+def test_a_post_release_is_planned_like_its_release():
+    release, post = (
+        planned(settings_of("single-host-a2", version=version), "a2-2cards")
+        for version in ("0.30.0", "0.30.0.post2")
+    )
+
+    assert [unit.argv for unit in post.units] == [unit.argv for unit in release.units]
+    assert ([note.code for note in post.notes], post.refusals) == ([note.code for note in release.notes], ())
+
+
 @pytest.mark.parametrize("is_installed", [False, True])
 def test_only_the_installed_engine_refuses_an_option(is_installed):
     python = "/venv/bin/python"

@@ -1,15 +1,16 @@
-"""How the driver has vllm-ascend load from the pool, and what the plan says that a fault costs."""
+"""How the driver has vllm-ascend load from the pool, and what it says that a failed load does."""
 
 import pytest
 from kvtierd_vllm.ascend import VllmAscendDriver
-from vllm_contexts import context, refused, transfer
+from vllm_contexts import context, noted, refused, transfer
 
 from kvtierd.mmc_conf.model import LocalConf
 
 MODEL = "/data/checkpoint-500"
-IN_ORDER = {"async-scheduling": False}
 LAYERWISE = {"use_layerwise": True}
-FAILS, POISONS, ENDS = "engine.load-faults", "engine.saves-after-failed-load", "engine.layerwise-faults"
+SIDES = {"prefill": {"tp_size": 2}, "decode": {"tp_size": 2}}
+PREFILL = {"role": "prefill"}
+DECODE = {"role": "decode"}
 
 
 def launch(options=None, *, args=None, hybrid=False, version="0.30.0rc2", **changes):
@@ -22,55 +23,33 @@ def launch(options=None, *, args=None, hybrid=False, version="0.30.0rc2", **chan
 
 
 @pytest.mark.parametrize(
-    ("options", "more", "policy", "load_async", "notes"),
+    ("options", "more", "policy", "load_async"),
     [
-        ({}, {}, "recompute", True, []),
-        ({}, {"version": "0.23.0"}, "recompute", True, []),
-        ({}, {"version": "0.18.0"}, "fail", None, [FAILS, POISONS]),
-        ({}, {"hybrid": None}, "fail", None, [FAILS, POISONS]),
-        ({"hybrid": False}, {"hybrid": None}, "recompute", True, []),
-        ({}, {"hybrid": True}, "fail", None, [FAILS, POISONS]),
-        ({}, {"hybrid": None, "model": "/in/image/Qwen3.5-27B"}, "fail", None, [FAILS, POISONS]),
-        ({"kv_load_failure_policy": "fail"}, {}, "fail", None, [FAILS, POISONS]),
-        ({"load_async": False}, {}, "fail", False, [FAILS, POISONS]),
-        ({"load_async": False}, {"args": IN_ORDER}, "recompute", False, []),
-        ({"load_async": False}, {"args": IN_ORDER, "version": "0.26.0rc1"}, "recompute", False, [POISONS]),
-        ({"load_async": False}, {"version": "0.35.0rc1"}, "fail", False, [FAILS]),
-        (
-            {"load_async": False},
-            {"args": IN_ORDER, "env": {"VLLM_USE_V2_MODEL_RUNNER": "1"}},
-            "fail",
-            False,
-            [FAILS, POISONS],
-        ),
-        (LAYERWISE, {}, "fail", None, [ENDS, FAILS, POISONS]),
-        (LAYERWISE, {"args": IN_ORDER}, "recompute", None, [ENDS]),
-        (
-            {"load_async": False, "kv_load_failure_policy": "recompute"},
-            {},
-            "recompute",
-            False,
-            ["engine.recompute-risk", POISONS],
-        ),
+        ({}, {}, "recompute", True),
+        ({}, {"version": "0.23.0"}, "recompute", True),
+        ({}, {"version": "0.30.0.post2"}, "recompute", True),
+        ({}, {"version": "0.18.0"}, "fail", None),
+        ({}, {"hybrid": None}, "fail", None),
+        ({"hybrid": False}, {"hybrid": None}, "recompute", True),
+        ({}, {"hybrid": True}, "fail", None),
+        ({"load_async": True}, {"hybrid": True}, "fail", True),
+        ({}, {"hybrid": None, "model": "/in/image/Qwen3.5-27B"}, "fail", None),
+        ({"kv_load_failure_policy": "fail"}, {}, "fail", None),
+        ({"load_async": False}, {}, "fail", False),
+        ({"load_async": False}, {"args": {"async-scheduling": False}}, "fail", False),
+        (LAYERWISE, {}, "fail", None),
+        ({"load_async": False, "kv_load_failure_policy": "recompute"}, {}, "recompute", False),
     ],
 )
-def test_loads_are_recomputed_where_that_is_right(options, more, policy, load_async, notes):
+def test_the_policy_is_recompute_only_with_asynchronous_loads_of_full_attention(
+    options, more, policy, load_async
+):
     made = launch(options, **more)
+
     config = transfer(made)
-    assert (config["kv_load_failure_policy"], config["kv_connector_extra_config"].get("load_async")) == (
-        policy,
-        load_async,
-    )
-    on_faults = [note.code for note in made.notes if note.code != "engine.no-save-after-hit"]
-    assert (refused(made), on_faults) == ([], notes)
-
-
-def test_a_hybrid_model_is_warned_of_until_upstream_reports_its_failed_loads():
-    def said(version):
-        return next(n.message for n in launch(hybrid=True, version=version).notes if n.code == FAILS)
-
-    assert "wrong answer" in said("0.30.0rc2")
-    assert said("0.35.0rc1").startswith("a request fails")
+    assert config["kv_load_failure_policy"] == policy
+    assert config["kv_connector_extra_config"].get("load_async") == load_async
+    assert (refused(made), noted(made)) == ([], [])
 
 
 def test_an_engine_without_the_pool_gets_no_note():
@@ -96,49 +75,66 @@ def test_only_the_layerwise_connector_remembers_misses(options, seconds):
     assert VllmAscendDriver.miss_memory_seconds(launch(options).argv) == seconds
 
 
-VERSIONS = ("0.13.0", "0.22.1rc1", "0.23.0rc1", "0.23.0", "0.25.1rc1", "0.26.0rc1", "0.30.0rc2", "0.35.0rc1")
-OUTCOMES = {"i": "ignores", "r": "recomputes", "f": "fails-request", "e": "ends-engine", "u": "unknown"}
+VERSIONS = ("0.23.0", "0.26.0rc1", "0.30.0rc2", "0.30.0.post2", "0.35.0rc1", None)
+SYNCHRONOUS = {"load_async": False}
+PULL = {"kv_connector": "MooncakeConnectorV2"}
+PUSH = PULL | {"kv_connector_extra_config": LAYERWISE}
+OFFLOADING = {"kv_connector": "OffloadingConnector"}
+
+
+def several(*connectors):
+    return {"kv_connector": "MultiConnector", "kv_connector_extra_config": {"connectors": list(connectors)}}
+
+
+@pytest.mark.parametrize("version", ["0.13.0", *VERSIONS])
+@pytest.mark.parametrize(
+    ("options", "more", "outcome"),
+    [
+        ({}, {}, "recomputes"),
+        ({}, {"hybrid": True}, "recomputes"),
+        ({}, {"hybrid": None}, "recomputes"),
+        (SYNCHRONOUS | {"kv_load_failure_policy": "fail"}, {}, "recomputes"),
+        (SYNCHRONOUS | SIDES, PREFILL, "recomputes"),
+        (SYNCHRONOUS | PULL, PREFILL, "recomputes"),
+        (SYNCHRONOUS | several(PULL), PREFILL, "recomputes"),
+        ({"load_async": True} | PUSH, PREFILL, "recomputes"),
+        (LAYERWISE, {}, "fails-request"),
+        (LAYERWISE, {"hybrid": True}, "ends-engine"),
+        (LAYERWISE | PUSH, PREFILL, "ends-engine"),
+        (SYNCHRONOUS | PUSH, PREFILL, "ends-engine"),
+        (SYNCHRONOUS | {"kv_connector": "MooncakeLayerwiseConnector"}, PREFILL, "ends-engine"),
+        (SYNCHRONOUS | several(PULL, OFFLOADING), PREFILL, "ends-engine"),
+        (SYNCHRONOUS | OFFLOADING, {}, "ends-engine"),
+    ],
+)
+def test_what_a_failed_load_does_depends_on_the_guard_and_on_no_version(version, options, more, outcome):
+    assert launch(options, version=version, **more).on_failed_load == outcome
+    assert launch(options, version=version, allows_patches=False, **more).on_failed_load == "ignores"
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize(
+    ("options", "more"),
+    [
+        ({}, {}),
+        (PUSH, {}),
+        ({"consumer_is_to_load": True, "consumer_is_to_put": True}, {}),
+        ({}, {"allows_patches": False}),
+        ({}, {"args": {"l3": "off"}}),
+    ],
+)
+def test_a_decode_engine_says_that_a_failed_handover_fails_its_request(version, options, more):
+    """Otherwise kvtierd would count failing handovers as failed loads from the pool."""
+    assert launch(SIDES | options, version=version, **DECODE, **more).on_failed_load == "fails-request"
 
 
 @pytest.mark.parametrize(
-    ("options", "more", "by_version"),
-    [
-        ({}, {}, "iiirrrrr"),
-        ({"load_async": True}, {}, "iiirrrrr"),
-        ({"load_async": True, "kv_load_failure_policy": "fail"}, {}, "iiifffff"),
-        ({"load_async": False}, {}, "iiiiiiif"),
-        ({"load_async": False}, {"args": IN_ORDER}, "iiiiiirr"),
-        ({"load_async": False, "kv_load_failure_policy": "recompute"}, {}, "iiiiiiii"),
-        (LAYERWISE, {}, "iiiiiiif"),
-        (LAYERWISE, {"args": IN_ORDER}, "iiiiiier"),
-        ({}, {"hybrid": True}, "iiiiiiif"),
-        (LAYERWISE, {"hybrid": True}, "iiiiieef"),
-        ({}, {"hybrid": None}, "iiiiiiif"),
-        ({"load_async": True, "kv_load_failure_policy": "recompute"}, {"hybrid": None}, "iiiuuuuu"),
-        ({}, {"role": "decode"}, "iiffffff"),
-        ({"consumer_is_to_put": True}, {"role": "decode"}, "iiiiiiif"),
-    ],
+    "option", ["consumer_is_to_load", "consumer_is_to_put", "enable_lookup", "save_decode_cache"]
 )
-def test_the_outcome_of_a_failed_load_and_the_notes_agree(options, more, by_version):
-    for version, letter in zip(VERSIONS, by_version, strict=True):
-        made = launch(options, version=version, **more)
-        harms = {note.code for note in made.notes} & {FAILS, POISONS, ENDS, "engine.recompute-risk"}
-        assert made.on_failed_load == OUTCOMES[letter], version
-        assert bool(harms) == (letter != "r"), version
+def test_an_unguarded_decode_engine_that_loads_or_saves_is_not_trusted(option):
+    assert launch(SIDES | {option: True}, allows_patches=False, **DECODE).on_failed_load == "ignores"
 
 
-def test_nothing_is_promised_for_an_unknown_version():
-    assert launch(version=None).on_failed_load == "unknown"
-
-
-def test_the_plan_of_0_13_says_that_the_pool_must_be_emptied():
-    notes = {note.code: note.message for note in launch(version="0.13.0").notes}
-    assert "wrong answer" in notes[FAILS]
-    assert "kvtierctl purge" in notes[POISONS]
-
-
-PREFILL = {"role": "prefill"}
-SIDES = {"prefill": {"tp_size": 2}, "decode": {"tp_size": 2}}
 MTP = {"speculative-config": {"method": "deepseek_mtp", "num_speculative_tokens": 1}}
 BALANCE = {"additional-config": {"enable_balance_scheduling": True}}
 HANGING = [
@@ -170,7 +166,7 @@ def test_load_async_is_left_out_where_it_can_hang_the_engine(more):
     made = launch_with_role({}, more)
 
     assert not has_async_loads(made)
-    assert (refused(made), made.on_failed_load) == ([], "ignores")
+    assert refused(made) == []
     assert not any(hazard.is_in(made.argv) for hazard in made.hazards)
 
 
@@ -190,7 +186,7 @@ def test_load_async_stays_elsewhere(more):
     made = launch_with_role({}, more)
 
     assert has_async_loads(made)
-    assert (made.on_failed_load, made.hazards) == ("recomputes", ())
+    assert made.hazards == ()
 
 
 @pytest.mark.parametrize("more", [*HANGING, {"version": "0.13.0"}])
@@ -207,16 +203,11 @@ def test_an_operators_own_load_async_stays_and_is_a_hazard(more):
 def test_no_note_advises_load_async_where_it_can_hang_the_engine(more, options):
     notes = launch_with_role(options, more).notes
 
-    assert notes
     assert not any("load_async = true" in note.message for note in notes)
 
 
-def test_the_advice_for_speculative_decoding_works():
-    advice = next(note.message for note in launch(args=MTP).notes if note.code == POISONS)
+def test_the_advice_on_skipped_saves_works():
+    (note,) = launch(hybrid=True).notes
 
-    assert "async-scheduling = false" in advice
-    assert launch(args=MTP | IN_ORDER).on_failed_load == "recomputes"
-
-
-def test_a_wanted_load_guard_does_not_keep_such_an_engine_from_starting():
-    assert refused(launch(SIDES, version="0.23.0", args={"load-guard": True}, **PREFILL)) == []
+    assert "load_async = true" in note.message
+    assert launch({"load_async": True}, hybrid=True).notes == ()

@@ -66,6 +66,5 @@ def refused(launch: EngineLaunch) -> list[str]:
 
 
 def noted(launch: EngineLaunch) -> list[str]:
-    """Codes of the notes, without those on what its way of loading costs, which nearly every launch has."""
-    usual = {"engine.load-faults", "engine.saves-after-failed-load", "engine.no-save-after-hit"}
-    return [n.code for n in launch.notes if n.code not in usual]
+    """Codes of the notes, without that on what synchronous loads cost."""
+    return [n.code for n in launch.notes if n.code != "engine.no-save-after-hit"]

@@ -141,7 +141,7 @@ def test_conf_check_of_bad_settings(run, tmp_path):
         ("sglang", "args.enable-metrics = false", "engine.arg-ours"),
         ("sglang", "args.page-size = 128\nargs.page_size = 128", "engine.arg-twice"),
         ("vllm-ascend", "args.port = 8000", "engine.owned-argument"),
-        ("vllm-ascend", 'args.load-guard = "perhaps"', "engine.bad-argument"),
+        ("vllm-ascend", 'args.l3 = "perhaps"', "engine.bad-argument"),
         ("vllm-ascend", "args.max-num-seqs = 8\nargs.max_num_seqs = 8", "engine.argument-twice"),
     ],
 )

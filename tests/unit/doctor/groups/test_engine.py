@@ -452,7 +452,9 @@ def test_recompute_fails_by_the_models_file_as_in_the_plan(tmp_path):
     assert (outcome.severity, "recurrent layers" in outcome.found) == ("fail", True)
 
 
-@pytest.mark.parametrize(("version", "severity"), [("0.23.0", "warn"), ("0.30.0", "ok")])
+@pytest.mark.parametrize(
+    ("version", "severity"), [("0.23.0", "warn"), ("0.30.0", "ok"), ("0.30.0.post2", "ok")]
+)
 def test_load_async_is_warned_of_where_it_can_hang(tmp_path, version, severity):
     extra = {"backend": "memcache", "load_async": True}
     argv = vllm(transfer={**STORE, "kv_role": "kv_producer", "kv_connector_extra_config": extra})
