@@ -57,7 +57,8 @@ class NodeSettings(Section):
     patch_engines: bool = Field(
         True,
         description="lets drivers mend known faults of an engine with the pool or the gateway, through files in its"
-        " work directory; false: upstream's code runs unchanged",
+        " work directory; false: upstream's code runs unchanged, so vllm-ascend has the pool without its guard and can"
+        " answer wrongly",
         examples=[False],
     )
 
