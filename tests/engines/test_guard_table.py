@@ -57,8 +57,7 @@ def test_with_the_guard_no_answer_is_wrong_and_no_engine_hangs(guarded, fault, r
     record(version, fault, tallies, guarded=True)
     assert [kind for kind, tally in tallies.items() if tally.wrong or tally.hangs] == []
     assert [kind for kind, engine in lab.engines.items() if engine.unit.restarts] == []
-    if fault is not faults.all_at_random:  # there, a preempted request may be unable to begin again
-        assert [kind for kind, tally in tallies.items() if tally.failed] == []
+    assert [kind for kind, tally in tallies.items() if tally.failed] == []
     if fault is not faults.lost_save:  # behind a sliding window, the gap stays
         assert [kind for kind, tally in tallies.items() if not tally.hits] == []
 

@@ -47,12 +47,15 @@ def list_class_names(connector: Any) -> set[str]:
     return {base.__name__ for base in type(connector).__mro__}
 
 
+def options_of(store: Any) -> dict[str, Any]:
+    return dict(store._kv_transfer_config.kv_connector_extra_config)
+
+
 def find_store(connector: Any) -> Any:
     """Returns the pool's connector, or ``None``. The operator may have put a store with another back end beside it."""
     for part in list_connectors(connector):
         if _STORE_CLASS not in list_class_names(part):
             continue
-        backend = part._kv_transfer_config.kv_connector_extra_config.get("backend")
-        if str(backend).lower() == "memcache":
+        if str(options_of(part).get("backend")).lower() == "memcache":
             return part
     return None

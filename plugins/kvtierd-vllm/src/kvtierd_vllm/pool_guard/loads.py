@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections.abc import Iterable
 from typing import Any
 
-from .hooks import require, wrap
+from .hooks import options_of, require, wrap
 from .restarts import Restarts, can_begin_again, parameters_of
 
 
@@ -45,9 +46,12 @@ class Loads:
         self._status = RequestStatus
         self._finish = scheduler.finish_requests
         self._restarts = Restarts(scheduler)
+        options = options_of(store)
+        self._are_asynchronous = bool(options.get("load_async")) and not options.get("use_layerwise")
         # Of the step that is being planned:
         self._admitted: list[Any] = []
         self._hits: set[str] = set()
+        self._is_queue_blocked = False
         # Asynchronous loads:
         self._loading: dict[str, Any] = {}
         self._deferred_aborts: dict[str, Any] = {}  # the status that each is to get
@@ -56,7 +60,6 @@ class Loads:
         self._suspects: dict[str, _Suspect] = {}
         self._spoilt: dict[str, int] = {}  # the last step that may name each
         self._last_step = 0
-        self._has_last_load_failed = False
 
     def attach(self) -> None:
         wrap(self._scheduler.connector, "update_state_after_alloc", self._admit)
@@ -74,12 +77,24 @@ class Loads:
         return request_id in self._spoilt
 
     def may_load(self, request: Any) -> bool:
-        """A request does not try again after a failed load: a key that is listed but unreadable would fail for ever."""
+        """Returns whether a failure of this request's load could be undone.
+
+        A request does not try again after a failed load: a key that is listed but unreadable would fail for ever.
+        """
         if getattr(request, "kvtierd_load_failed", False):
             return False
-        return can_begin_again(request) or not self._has_last_load_failed
+        return self._are_asynchronous or can_begin_again(request)
 
     # -- while a step is planned
+
+    def must_wait(self, request: Any) -> bool:
+        """A request that cannot begin again must take no doubtful block from L1, so it waits for the receipts.
+
+        Those behind it wait too, or their loads would keep it waiting for ever.
+        """
+        is_l1_doubtful = bool(self._doubtful_steps or (self._hits and not self._are_asynchronous))
+        self._is_queue_blocked |= is_l1_doubtful and not can_begin_again(request)
+        return self._is_queue_blocked
 
     def _admit(self, admit: Any, request: Any, *arguments: Any, **named: Any) -> Any:
         self._admitted.append(request)
@@ -100,6 +115,7 @@ class Loads:
     def begin_step(self, step: int, scheduled: Iterable[str], further_loads: set[str]) -> None:
         """Records a planned step. ``further_loads`` are those that the connector makes without a new hit."""
         self._last_step = step
+        self._is_queue_blocked = False
         admitted, self._admitted = self._admitted, []
         loads, self._hits = self._hits | further_loads, set()
         if not (loads or self._doubtful_steps):
@@ -109,6 +125,10 @@ class Loads:
         for request_id in loads - in_forward_pass:
             self._loading[request_id] = requests[request_id]
             requests[request_id].kvtierd_has_only_loaded = True
+        if not self._doubtful_steps:  # those ahead of the step's first load have taken none of its blocks
+            admitted = list(
+                itertools.dropwhile(lambda each: each.request_id not in in_forward_pass, admitted)
+            )
         if in_forward_pass:
             self._doubtful_steps[step] = len(in_forward_pass)
         if not self._doubtful_steps:
@@ -138,10 +158,7 @@ class Loads:
             if loads_in_step:
                 lost_loads += sum(self._doubtful_steps.values())
                 self._restart_suspects()
-            self._has_last_load_failed |= lost_loads > 0
             return lost_loads
-        if loads_in_step:
-            self._has_last_load_failed = False
         if self._suspects:
             first_doubt = min(self._doubtful_steps, default=self._last_step + 1)
             self._suspects = {name: each for name, each in self._suspects.items() if each.step >= first_doubt}
@@ -188,7 +205,6 @@ class Loads:
         """Carries out the aborts that have waited for these loads, and corrects what vLLM will tell its clients."""
         for request_id in ended_loads & self._loading.keys():
             del self._loading[request_id]
-            self._has_last_load_failed = request_id in self._scheduler.failed_recving_kv_req_ids
             if request_id in self._deferred_aborts:
                 self._finish_and_forget({request_id}, self._deferred_aborts.pop(request_id))
         self._restarts.correct(outputs_by_client, aborted=self._spoilt)

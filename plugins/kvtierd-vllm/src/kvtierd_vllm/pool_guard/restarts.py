@@ -49,7 +49,7 @@ class Restarts:
 
     def restart(self, request: Any) -> None:
         """Aborts the request and queues a copy. If it cannot begin again, its client gets an error."""
-        copy = self._make_copy(request) if can_begin_again(request) else None
+        copy = self._make_copy(request) if can_begin_again(request) and not self.is_copy(request) else None
         self._finish(request.request_id, self._aborted_status)
         if copy is not None:
             self._scheduler.add_request(copy)

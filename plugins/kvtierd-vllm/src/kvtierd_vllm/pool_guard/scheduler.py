@@ -17,6 +17,7 @@ from .save_queue import OWNED_BLOCKS_ATTRIBUTE
 
 _HALF: Final = "scheduler"
 _MISS: Final = (0, False)
+_ASK_AGAIN: Final = (None, False)  # vLLM passes over the request until the next step
 _ADAPTERS_VARIABLE: Final = "VLLM_ALLOW_RUNTIME_LORA_UPDATING"
 _REQUEST_NAMES: Final = (
     *(
@@ -41,9 +42,9 @@ _HARMLESS_CALL: Final = re.compile(
 def close_lookups(store: Any) -> None:
     """Makes every lookup of the scheduler's connector miss, unless a ``SchedulerGuard`` allows it."""
 
-    def look_up_if_allowed(look_up: Any, request: Any, *arguments: Any, **named: Any) -> Any:
+    def look_up_if_allowed(look_up: Any, *arguments: Any, **named: Any) -> Any:
         guard = store.kvtierd_guard
-        return look_up(request, *arguments, **named) if guard and guard.allows_lookup(request) else _MISS
+        return guard.look_up(look_up, *arguments, **named) if guard else _MISS
 
     wrap(store, "get_num_new_matched_tokens", look_up_if_allowed)
     store.kvtierd_guard = None
@@ -101,6 +102,7 @@ class SchedulerGuard:
             "0",
             "false",
         }
+        self._do_layers_share_memory = getattr(store.connector_scheduler, "layerwise_offload", False)
         report.mark_in_effect()
 
         self._loads.attach()
@@ -117,12 +119,24 @@ class SchedulerGuard:
             self._has_left_pool = True
             report.set_pool_lost(_HALF, cause)
 
-    def allows_lookup(self, request: Any) -> bool:
+    def look_up(self, look_up: Any, request: Any, num_computed_tokens: int, *rest: Any, **named: Any) -> Any:
+        """Returns the connector's hit for a request that may use the pool."""
         try:
             require(request, *_REQUEST_NAMES)  # which exist only in an instance
         except AttributeError as error:
             self._leave_as_misfit(error)
-            return False
+            return _MISS
+        if self._loads.must_wait(request):
+            return _ASK_AGAIN
+        if self._may_use_pool(request):
+            return look_up(request, num_computed_tokens, *rest, **named)
+        if num_computed_tokens and self._do_layers_share_memory:
+            # Its hit in L1 has only some layers, and the others would have to come from the pool.
+            parameters_of(request).skip_reading_prefix_cache = request.skip_reading_prefix_cache = True
+            return _ASK_AGAIN
+        return _MISS
+
+    def _may_use_pool(self, request: Any) -> bool:
         # A request with prompt_logprobs must compute its whole prompt. A hit would end the engine.
         reads_no_cache = parameters_of(request).skip_reading_prefix_cache
         if reads_no_cache or getattr(request, "skip_reading_external_kv", False):
