@@ -91,6 +91,9 @@ class BoundedDriver:
         self.default_port = driver.default_port
         self.package = driver.package
         self.versions = driver.versions
+        self.pool_options = getattr(driver, "pool_options", ())
+        # As it is: ``pool_options.drop_options`` gives this call its deadline.
+        self.value_without_pool = getattr(driver, "value_without_pool", None)
 
     def _call_with_deadline(self, method: str, *arguments: Any, **named: Any) -> Any:
         function: Callable[..., Any] = getattr(self._driver, method)

@@ -270,6 +270,11 @@ def print_plan(
         "ports": _port_lines(sorted((*node_plan.ports, *daemon_ports), key=lambda use: use.port)),
         "files": [f"{f.mode} {f.path}" for f in node_plan.files],
         "units": [f"{unit_name(u.id)}: {shlex.join(without_emulation(u.argv))}" for u in node_plan.units],
+        "guard": [
+            f"{unit_name(u.id)} starts without the pool's option; its {u.pool_guard.name} adds that"
+            for u in node_plan.units
+            if u.pool_guard
+        ],
         "start": [
             f"{unit_name(w['unit'])} {AFTER_WAIT_TEXTS[w['then']].format(limit=format_duration(w['seconds']))}"
             for w in waits

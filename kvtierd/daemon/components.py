@@ -102,6 +102,14 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             problems=parts.identity.problems,
             notes=lambda: parts.identity.notes,
         ),
+        # After the supervisor, so that no engine counts as started whose report was read before that.
+        Component(
+            name="guards",
+            step=parts.guards.run_round,
+            topic=Topic.ENGINES,
+            problems=parts.guards.problems,
+            notes=parts.guards.notes,
+        ),
         # The healer again, so that peers hear in the same round that a suspect has ended.
         Component(name="healer-report", step=lambda _: parts.healer.run_round(), needs=("healer",)),
         Component(

@@ -123,6 +123,9 @@ class NodeSources:
             # The log fills gaps in the metrics.
             if observation is not None and unit.id in self._monitor.lines.readings:
                 observation = merge_observations(self._monitor.lines.readings[unit.id], observation)
+            if observation is not None and unit.pool_guard is not None:
+                failed_loads = node.guards.report_of(unit.id).failed_loads
+                observation = observation.model_copy(update={"failed_loads": failed_loads})
             # A count must begin at zero, or the first failures would be taken for its starting point.
             if (
                 observation is not None
@@ -144,6 +147,7 @@ class NodeSources:
                 has_stopped_dialling=self._link.has_stopped_dialling(unit.id),
                 can_switch_l3=unit.talk is not None and bool(unit.talk.l3_detach),
                 l3_detached=node.detached.is_detached(view.id, view.instance),
+                pool_lost=bool(node.guards.why_no_pool(unit.id, view.instance)),
                 hash_seed=unit.env.get(HASH_SEED),
                 l2_capacity_bytes=unit.l2_bytes,
                 hung=self._monitor.hangs.hang_reason(unit.id),

@@ -83,7 +83,7 @@ class StatusCollector:
         return NodeState(
             plan=node.plan,
             views=views,
-            remarks={view.id: node.detached_l3_note(view) for view in views},
+            remarks={view.id: node.missing_l3_note(view) for view in views},
             tier=tier,
             tiers=tiers if node.plan else (),
             endpoint=endpoint,

@@ -34,6 +34,7 @@ from kvtierd.daemon.verbs.policy import PolicyVerbs
 from kvtierd.daemon.verbs.service import NodeVerbs
 from kvtierd.daemon.verbs.settings_history import SettingsHistoryVerbs
 from kvtierd.doctor.gateway_precheck import gateway_refusals, replaced_file_refusals
+from kvtierd.engines.guards import GuardWatch
 from kvtierd.engines.identity import IdentityController
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.load_check import LoadCheck
@@ -167,6 +168,7 @@ class Wiring:
         )
         self.edited_options = EditedOptions(node, self.attempts)
         self.multi_host = MultiHostEngines(node)
+        self.guards = GuardWatch(node, self.multi_host.other_parts)
         self.gateway = gateway = GatewayMembership(
             node, self._why_unfit, engines.hangs.suspicion, self.starts.old_worker
         )
@@ -539,11 +541,13 @@ class Wiring:
         """
         await asyncio.to_thread(homes.prepare_home, self.node.settings.paths.state, spec)
         remove_markers(self.node.state_dir, spec)
+        self.healer.clear_guard_report(spec)
         record_keys = await self.gateway_keys.prepare_start(spec)
         record_keys()  # at once, since no process with the old keys is left
         spec = await self.identity.prepare(self.starts.redirect(spec))
         driver = self._find_driver(spec.plugin or "")
-        spec = with_pool_behind_guard(spec, driver)
+        # A guard that cannot be heard gets no pool.
+        spec = with_pool_behind_guard(spec, driver, offers_pool=not self.node.guards.is_left_over(spec.id))
         return self.engines.log_tags.add_new_tag(spec, driver)
 
     async def _prepare_restart_in_place(self, spec: UnitSpec) -> Callable[[], None]:

@@ -9,6 +9,7 @@ from kvtierd.base.tasks import suppress_and_log
 from kvtierd.checks import CannotTellError, CheckContext
 from kvtierd.command_lines.docker import read_docker_line
 from kvtierd.command_lines.engine import EngineLine, read_line
+from kvtierd.command_lines.pool_args import with_pool_args
 from kvtierd.command_lines.shebang import parse_interpreter
 from kvtierd.doctor.processes import host_processes
 from kvtierd.errors import HostError
@@ -36,7 +37,8 @@ async def running_engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
     for process in (await host_processes(context)).values():
         if not process.is_server:
             continue
-        line = read_line(process.argv, process.label, "running", process.env or {})
+        env = process.env or {}
+        line = read_line(with_pool_args(process.argv, env), process.label, "running", env)
         if line is not None:
             lines.append(dataclasses.replace(line, container=process.container))
     return tuple(lines)

@@ -13,12 +13,13 @@ from typing import Final
 
 from kvtierd.checks import CannotTellError, CheckContext
 from kvtierd.host.view import HostView
+from kvtierd.plan.model import POOL_ARGS_VARIABLE
 from kvtierd.units.procfs import parse_stat
 
 MAX_PROCESSES: Final = 50_000
 SEED_VARIABLE: Final = "PYTHONHASHSEED"
 CONF_VARIABLES: Final = {"MMC_META_CONFIG_PATH": "meta", "MMC_LOCAL_CONFIG_PATH": "local"}
-KEPT_VARIABLES: Final = (SEED_VARIABLE, "ASCEND_HOME_PATH", *CONF_VARIABLES)
+KEPT_VARIABLES: Final = (SEED_VARIABLE, "ASCEND_HOME_PATH", POOL_ARGS_VARIABLE, *CONF_VARIABLES)
 
 # What engines call their processes: setproctitle's names (with and without "VLLM::"), cut to 15 characters in comm.
 WORKER_PATTERN: Final = re.compile(

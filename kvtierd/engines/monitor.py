@@ -52,9 +52,7 @@ class EngineMonitor:
             on_sample=self._record_sample,
         )
         self.log_tags = LogTags(Path(node.settings.paths.runtime), node.events.report_damaged_file)
-        self.lines = OutputObserver(
-            node.backend.follow, self.log_tags.tag_of, self.handovers.is_failed_handover
-        )
+        self.lines = OutputObserver(node.backend.follow, self.log_tags.tag_of, self._is_report_exempt)
         self._evidence = LoadEvidence(node, pool, open_incidents)
         self.hangs = HangWatch(node, self.scraper, probes, lambda: pool.may_block_calls)
         self._scraping = Job("scrape engines")
@@ -105,6 +103,14 @@ class EngineMonitor:
         self.handovers.record_sample(unit_id, sample)
         self._evidence.record_metrics(unit_id, sample.observation.l3_failed_tokens, monotonic_seconds())
         self._confirm_failed_loads(unit_id)
+
+    def _is_report_exempt(self, unit_id: str, report: EngineObservation) -> bool:
+        """Returns whether a logged failed load is about a handover, or in an engine whose guard counts such loads."""
+        if self.handovers.is_failed_handover(unit_id, report):
+            return True
+        node = self._node
+        planned = node.plan.unit(unit_id) if node.plan else None
+        return planned is not None and node.supervisor.running_spec(planned).pool_guard is not None
 
     def _confirm_failed_loads(self, unit_id: str) -> None:
         self.lines.confirm_failed_loads(unit_id, self._evidence.last_sign_seconds(unit_id))

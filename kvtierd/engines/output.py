@@ -75,17 +75,17 @@ class OutputObserver:
 
     Args:
         tag_of: Returns the log tag of a unit's last start, or "".
-        is_failed_handover: Returns whether a unit's report of a failed load is about a handover. That is not counted.
+        is_exempt: Returns whether a unit's report of a failed load is not to be counted.
     """
 
     def __init__(
         self,
         follow: Follow,
         tag_of: Callable[[str], str] = lambda _unit_id: "",
-        is_failed_handover: Callable[[str, EngineObservation], bool] = lambda _unit_id, _report: False,
+        is_exempt: Callable[[str, EngineObservation], bool] = lambda _unit_id, _report: False,
     ) -> None:
         self._follow = follow
-        self._is_failed_handover = is_failed_handover
+        self._is_exempt = is_exempt
         self._tag_of = tag_of
         self._runs: dict[str, _FollowedRun] = {}  # by unit
         self._calls = DeadlineCalls()
@@ -255,7 +255,7 @@ class OutputObserver:
         )
         now = monotonic_seconds()
         for line, report, origin in batch.load_reports:
-            if self._is_failed_handover(unit_id, report):
+            if self._is_exempt(unit_id, report):
                 continue
             if origin is ReportOrigin.ENGINE:
                 self._add_failed_loads(

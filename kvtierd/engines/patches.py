@@ -13,7 +13,7 @@ from kvtierd.plan.model import EnginePatch, UnitSpec
 
 def remove_markers(state_dir: Path, spec: UnitSpec) -> None:
     """Removes the markers of the last run before a start, so that they do not vouch for the new run."""
-    for patch in spec.patches:
+    for patch in _list_mends(spec):
         # A patch never prevents a start.
         with suppress_and_log(f"remove the marker of a patch of {spec.id}", OSError):
             _locate_marker(state_dir, spec, patch).unlink(missing_ok=True)
@@ -29,10 +29,15 @@ def describe_missing_patches(node: Node) -> list[str]:
         notes += [
             f"{spec.id} has not loaded kvtierd's {patch.name}, so {patch.harm};"
             f" kvtierctl logs {unit_name(spec.id)} or kvtierctl plan may say why"
-            for patch in spec.patches
+            for patch in _list_mends(spec)
             if not os.path.lexists(_locate_marker(node.state_dir, spec, patch))
         ]
     return notes
+
+
+def _list_mends(spec: UnitSpec) -> list[EnginePatch]:
+    """Returns the unit's patches but for a guard, whose marker is a report for ``GuardReports``."""
+    return [patch for patch in spec.patches if not patch.guards_pool]
 
 
 def _locate_marker(state_dir: Path, spec: UnitSpec, patch: EnginePatch) -> Path:

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Any
+import re
+from typing import Any, Final
 
+from kvtierd.command_lines.pool_args import with_pool_args
 from kvtierd.importing.found_engine import FoundEngine
 from kvtierd.plain.identity import remove_fixed_identity
 from kvtierd.plain.scripts import ORIGIN_PREFIX
+from kvtierd.plan.model import POOL_ARGS_VARIABLE
+
+_PATCH_DIRECTORY: Final = re.compile(r"/.*/engines/[^/]+/patches")
 
 
 def find_script_directory(text: str) -> str:
@@ -16,14 +21,27 @@ def find_script_directory(text: str) -> str:
     return rest.partition("\n")[0]
 
 
+def strip_patches(engine: FoundEngine) -> FoundEngine:
+    """Returns the engine with the pool's options on its command line, and without kvtierd's patches on its PYTHONPATH."""
+    env = {name: value for name, value in engine.env.items() if name != POOL_ARGS_VARIABLE}
+    entries = env.get("PYTHONPATH", "").split(":")
+    others = [entry for entry in entries if not _PATCH_DIRECTORY.fullmatch(entry)]
+    if others != entries:
+        env["PYTHONPATH"] = ":".join(others)
+        if env["PYTHONPATH"] in {"", "$PYTHONPATH", "${PYTHONPATH}"}:
+            del env["PYTHONPATH"]
+    return dataclasses.replace(engine, argv=with_pool_args(engine.argv, engine.env), env=env)
+
+
 def strip_fixed_identity(engine: FoundEngine, script: str) -> FoundEngine:
-    """Returns the engine without the fixed identity that ``plan --scripts`` wrote, and with ``script_directory``.
+    """Returns the engine without the fixed identity and patches of ``plan --scripts``, and with ``script_directory``.
 
     That identity would keep it from other engines' blocks. The engine of any other script is returned unchanged.
     """
     directory = find_script_directory(script)
     if not directory:
         return engine
+    engine = strip_patches(engine)
     argv = tuple(remove_fixed_identity(word, directory) for word in engine.argv)
     return dataclasses.replace(engine, argv=argv, script_directory=directory)
 

@@ -29,6 +29,7 @@ from kvtierd.importing.found_engine import (
 )
 from kvtierd.importing.invocation import Invocation
 from kvtierd.importing.owners import read_as_process, rights_error
+from kvtierd.importing.plain_scripts import strip_patches
 from kvtierd.importing.wrappers import match_engine_command
 from kvtierd.quantities import format_cpu_list
 
@@ -102,11 +103,9 @@ def find_running_engines(
         with contextlib.suppress(psutil.NoSuchProcess):
             engine = _read_engine_process(process, ids, container, image_env)
             remarks = (*engine.remarks, *command.all_remarks())
-            engines.append(
-                dataclasses.replace(
-                    engine, argv=command.argv, remarks=remarks, settings=_read_scheduling_settings(engine)
-                )
-            )
+            settings = _read_scheduling_settings(engine)
+            engine = dataclasses.replace(engine, argv=command.argv, remarks=remarks, settings=settings)
+            engines.append(strip_patches(engine))  # a script of plan --scripts may have started it
     return engines, client
 
 

@@ -18,6 +18,7 @@ from kvtierd.node.host_setup import HugepageState
 from kvtierd.node.restart_queue import Restart, RestartQueue
 from kvtierd.node.stores.applied_settings import AppliedSettings
 from kvtierd.node.stores.detached_engines import WEIGHTS_GUARD, DetachedEngines
+from kvtierd.node.stores.guard_reports import GuardReports
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.engines.pool_wait import spanned_nodes
 from kvtierd.plan.model import NodePlan, PoolPlan, UnitSpec
@@ -86,6 +87,7 @@ class Node:
         membership: Its place in its cluster, which may be a cluster of one.
         applied: The settings that the units run with, and the last changes.
         detached: The engines whose L3 an operator or the policy has detached.
+        guards: What the engines' pool guards report.
         paused: The operator's reason for pausing the node; ``None`` when it is not paused.
     """
 
@@ -112,12 +114,14 @@ class Node:
     membership: Membership = dataclasses.field(init=False)
     applied: AppliedSettings = dataclasses.field(init=False)
     detached: DetachedEngines = dataclasses.field(init=False)
+    guards: GuardReports = dataclasses.field(init=False)
     paused: str | None = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
         self.membership = Membership(lambda: self.settings, lambda: self.name)
         self.applied = AppliedSettings(self.state_dir, self.events.report_damaged_file)
         self.detached = DetachedEngines(self.state_dir / L3_DETACHED.name, self.events.report_damaged_file)
+        self.guards = GuardReports(self.state_dir)
         try:
             self.paused = (self.state_dir / PAUSE_FILE).read_text(encoding="utf-8")
         except OSError:
@@ -267,8 +271,10 @@ class Node:
         """Returns the unit as last seen, or ``None`` for an unknown id."""
         return self.supervisor.view(unit_id)
 
-    def detached_l3_note(self, view: UnitView) -> str:
-        """Returns a status note for a running engine whose L3 is detached; else ""."""
+    def missing_l3_note(self, view: UnitView) -> str:
+        """Returns a status note for a running engine whose L3 is detached, or lost to its guard; else ""."""
+        if cause := self.guards.why_no_pool(view.id, view.instance):
+            return f"without L3: {cause}"
         if view.pid is None or not self.detached.is_detached(view.id, view.instance):
             return ""
         by = self.detached.detached_by(view.id)

@@ -192,6 +192,7 @@ class EngineSnapshot:
         has_stopped_dialling: It reaches the endpoint and could reconnect, but has not tried for a while.
         can_switch_l3: L3 can be attached and detached at run time.
         l3_detached: An operator or the policy detached L3.
+        pool_lost: Its guard keeps it from the pool, or is not loaded.
         hash_seed: Its PYTHONHASHSEED, where relevant; "" if known to be unset.
         windows: Token counts by window length in seconds and tier.
         failed_loads, failed_loads_windows: Failed KV loads from L3, in total and by window.
@@ -250,6 +251,12 @@ class EngineSnapshot:
     ignores_failed_loads: bool = False
     handovers: HandoverState = "unknown"
     discards_failed_loads: bool = False
+    pool_lost: bool = False
+
+    @property
+    def has_l3(self) -> bool:
+        """Whether it is meant to load from the pool and save to it now."""
+        return self.uses_pool and not self.l3_detached and not self.pool_lost
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -12,9 +12,11 @@ from kvtierd.base.wording import unit_name
 from kvtierd.plain.emulation import redirect_paths
 from kvtierd.plain.identity import make_fixed_identity, may_have_namesake
 from kvtierd.plan.docker import container_of, operator_options
+from kvtierd.plan.engine import EngineDriver
+from kvtierd.plan.engines.pool_guard import split_off_pool
 from kvtierd.plan.environment import WITHOUT_TORCH_NPU, UnitSettings, find_start_environment
 from kvtierd.plan.inventory import Inventory
-from kvtierd.plan.model import IDENTITY_MARK, NodePlan, UnitSpec
+from kvtierd.plan.model import IDENTITY_MARK, POOL_ARGS_VARIABLE, NodePlan, UnitSpec
 from kvtierd.plan.runner.homes import IGNORE_WORKING_DIRECTORY, homes_directory
 from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.settings import EngineSettings, Settings
@@ -70,6 +72,7 @@ class PlainCommand:
         argv, env: Of the program itself, also within a container.
         directories: Those that the program writes to.
         link: A symlink that the command names, and its target.
+        report: The file to which its pool guard writes; "" without a guard.
     """
 
     unit: UnitSpec
@@ -78,6 +81,7 @@ class PlainCommand:
     container: PlainContainer | None = None
     directories: list[str] = dataclasses.field(default_factory=list)
     link: tuple[str, str] | None = None
+    report: str = ""
 
     @property
     def name(self) -> str:
@@ -94,8 +98,11 @@ class PlainCommand:
         self.env = {name: value.replace(old, new) for name, value in self.env.items()}
 
 
-def make_plain_command(unit: UnitSpec, node: PlainNode) -> PlainCommand:
-    """Returns the unit's command without kvtierd's wrapper, launcher and home; an engine gets a fixed identity."""
+def make_plain_command(unit: UnitSpec, node: PlainNode, driver: EngineDriver | None) -> PlainCommand:
+    """Returns the unit's command without kvtierd's wrapper, launcher and home.
+
+    An engine gets a fixed identity, and the pool only through its guard, if it has one.
+    """
     settings = node.unit_settings(unit)
     if settings.runner == "docker":
         command = _unwrap_container(unit, node)
@@ -115,7 +122,11 @@ def make_plain_command(unit: UnitSpec, node: PlainNode) -> PlainCommand:
     if isinstance(settings, EngineSettings):
         _fill_in_fixed_identity(command, settings, node)
         work_directory = f"{node.directory}/engines/{unit.name}"
-        if command.has_in_argv_or_env(work_directory):
+        if unit.pool_guard is not None:
+            argv, command.env[POOL_ARGS_VARIABLE] = split_off_pool(tuple(command.argv), driver)
+            command.argv = list(argv)
+            command.report = f"{work_directory}/{unit.pool_guard.marker_name}"
+        if command.report or command.has_in_argv_or_env(work_directory):
             command.directories.append(work_directory)
     else:
         command.directories.append(f"{node.settings.paths.logs}/memcache")

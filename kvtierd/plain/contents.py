@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
 
 from kvtierd.base.secrets.redact import Redactor, secrets_in
+from kvtierd.command_lines.pool_args import with_pool_args
 from kvtierd.drivers import BoundedDriver
 from kvtierd.plain.commands import PlainCommand, PlainNode, make_plain_command
 from kvtierd.plain.emulation import list_shared_directories, make_install_info
@@ -46,8 +47,10 @@ def make_contents(
     """
     plan = node.plan
     units = [unit for unit in plan.units if unit.kind != "meta" or plan.master == plan.node]
-    commands = [make_plain_command(unit, node) for unit in units]
-    redactor = Redactor(secrets_in([[command.argv, command.env] for command in commands]))
+    commands = [make_plain_command(unit, node, drivers.get(unit.plugin or "")) for unit in units]
+    # With the pool's options as words, since a secret is not recognised within the JSON of their variable.
+    lines = [[list(with_pool_args(tuple(command.argv), command.env)), command.env] for command in commands]
+    redactor = Redactor(secrets_in(lines))
     directories = {path: 0o755 for command in commands for path in command.directories}
 
     memory_script = make_memory_script(plan, node.directory)

@@ -8,6 +8,7 @@ from typing import Final
 from kvtierd.base.secrets.redact import Redactor
 from kvtierd.command_lines.imported import EngineCommand
 from kvtierd.command_lines.options import flatten_options
+from kvtierd.command_lines.pool_args import with_pool_args
 from kvtierd.drivers import BoundedDriver
 from kvtierd.errors import PluginError
 from kvtierd.mmc_conf.parse import parse_conf
@@ -95,6 +96,7 @@ The guide is MemCache's practice guide for vLLM Ascend 0.13, with its example of
 - The guide sources CANN's `set_env.sh`. The scripts have the variables from it that an image does not set itself.
 - The guide has no pool holders, starts the MetaService from a file, and sends the engine's output to a file.
 - The guide edits MemCache's sample files. A key that is missing from the files here has MemCache's default.
+- The guide has no pool guard. Where a script has one, the tables list the option that the guard adds.
 - The guide sets the number of hugepages. Here only those that are missing are added.
 
 The tables have all other differences. They come from your settings, the installed versions and kvtierd's defaults.
@@ -125,7 +127,7 @@ def _format_engine_differences(
     command: PlainCommand, driver: BoundedDriver, redactor: Redactor
 ) -> Iterator[str]:
     """Yields a table of the engine's differences from the guide; a sentence if ``driver`` cannot parse the command."""
-    argv = redactor(command.argv)
+    argv = redactor(list(with_pool_args(tuple(command.argv), command.env)))
     try:
         imported = driver.import_command(EngineCommand(argv=tuple(argv), keep_store=True))
     except (ValueError, PluginError):

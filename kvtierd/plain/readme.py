@@ -40,14 +40,25 @@ MetaService, on all hosts, before you start any of them again. Do so in each of 
   For the same reason, do not copy a script for another model, and keep the weights equal on all hosts.
 - **The MetaService has ended, or a client was cut off from it.** A client that reconnects brings back old keys, whose
   memory may hold other blocks by then. There is no reuse gate and no purge.
-- **An engine logs a failed load,** for example after a pool holder or another engine has ended. Some versions go on with
-  whatever their memory held, and save the result. Nothing reads the logs.
+- **An engine without the pool guard logs a failed load,** for example after a pool holder or another engine has ended.
+  Some versions go on with whatever their memory held, and save the result. Nothing reads the logs.
+"""
+_GUARD: Final = """\
+## The pool guard
+
+The guard is a plugin in `engines/NAME/patches/` that keeps failed loads and slow saves from making answers wrong. The pool's
+option is not on the engine's command line, but in `KVTIERD_POOL_ARGS`: the guard adds it, so an engine in which the guard
+does not load serves without the pool. Nothing reads the guard's report for you, and each start removes it:
+
+- `in_effect` must be true once the engine is ready, and `pool_lost` empty. Otherwise the engine has no pool.
+- If `late_saves` is above 0, a save may have overwritten any block: **empty the pool**.
+
+The reports:
 """
 _LEFT_OUT: Final = """\
 ## What has no plain form
 
 - Supervision: nothing starts at boot, restarts after a crash, finds a hang, checks the cards or drains an engine.
-- kvtierd's patches: with vllm-ascend up to 0.30, a request for the prompt's log-probabilities can end the engine.
 - The endpoint: calls to a MetaService that has died block for a minute.
 - The policy and what it has changed, such as added pool holders; kvtierd's status, metrics and alerts."""
 _SHARING: Final = """\
@@ -89,6 +100,9 @@ def format_readme(
     if plan.meta:
         yield "MemCache's configuration is in `conf/`, and the MetaService logs to `logs/memcache/`.\n"
         yield _WRONG_KV
+    if reports := [f"`{command.report}`" for command in commands if command.report]:
+        yield _GUARD
+        yield from _format_list(reports)
     yield _LEFT_OUT
     yield from _format_list(dropped)
     if notes:
@@ -99,7 +113,9 @@ def format_readme(
 
 def list_notes(commands: Sequence[PlainCommand], node: PlainNode) -> Iterator[str]:
     """Yields the README's notes on what is peculiar to these scripts."""
-    yield from (f"{note.message}." for note in node.plan.notes if note.code == KEYS_MAY_CLASH)
+    yield from (
+        f"{note.message}." for note in node.plan.notes if note.code in {KEYS_MAY_CLASH, "engine.unpatched"}
+    )
     if node.plan.emulated:
         yield "EMULATED: the scripts load a stand-in for the Ascend driver from kvtierd's cache directory."
     if any(command.container for command in commands):
@@ -130,7 +146,7 @@ def _list_script_notes(command: PlainCommand, node: PlainNode) -> Iterator[str]:
             " image, under [meta], and write the scripts again."
         )
     if any(path.endswith(".py") for path in unit.files):
-        yield f"loads code that is not upstream's from engines/{unit.name}/, as your settings ask."
+        yield f"loads code that is not upstream's from engines/{unit.name}/."
     elif any("kvtierd_" in word.replace(node.directory, "") for word in command.argv):
         yield "runs code of a kvtierd plugin, which must stay installed."
     for path in list_optional_mounts(unit):

@@ -46,6 +46,8 @@ def make_start_script(command: PlainCommand, node: PlainNode, redactor: Redactor
     """Returns the unit's script, followed by the file with its secrets if it has any."""
     words = _ShellWords(redactor)
     lines = list(_format_chown_lines(command, node))
+    if command.report:
+        lines.append(f"rm -f -- {quote(command.report)}  # the guard's report of the last run")
     if command.container is None:
         lines += _format_host_start(command, words)
     else:

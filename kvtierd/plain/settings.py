@@ -10,11 +10,10 @@ from kvtierd.settings import Settings
 def reduce_settings(settings: Settings, directory: str) -> Settings:
     """Returns the settings without the parts that need the daemon, and with state and logs in the directory.
 
-    Gateway, endpoint, SSDs, MemCache's TLS, host alias, patches and ``l3_switch`` go. A cluster gets a fixed master.
+    Gateway, endpoint, SSDs, MemCache's TLS, host alias and ``l3_switch`` go. A cluster gets a fixed master.
     """
     paths = {"state": directory, "logs": f"{directory}/logs"}
     changes: dict[str, object] = {
-        "node": settings.node.model_copy(update={"patch_engines": False}),
         "paths": settings.paths.model_copy(update=paths),
         "meta": settings.meta.model_copy(update={"endpoint": "direct", "host_alias": False, "tls": False}),
         "engine": tuple(engine.model_copy(update={"l3_switch": False}) for engine in settings.engine),

@@ -15,6 +15,7 @@ from unittest import mock
 from kvtierd.base.secrets.redact import redact
 from kvtierd.plan.engine import API_VERSION, OLDEST_API_VERSION, EngineContext, EngineLaunch, ProfileSource
 from kvtierd.plan.engine_profile import argument_problems
+from kvtierd.plan.engines.pool_options import argv_without_pool
 from kvtierd.plan.model import IDENTITY_MARK, Note, Refusal
 from kvtierd.plugins import deprecation_warnings, required_driver_members
 from kvtierd.testing.contexts import engine_context
@@ -357,6 +358,19 @@ def keys(subject: Subject) -> None:
             expect(other and other.options == inputs.options, f"with {situation}: a copy has other options")
 
 
+def guard(subject: Subject) -> None:
+    """A launch with a guard has only one, and the driver's pool_options name the options that give the pool."""
+    for situation, _, launch in launches(subject):
+        guards = [patch for patch in launch.patches if patch.guards_pool]
+        if launch.refusals or not guards:
+            continue
+        expect(len(guards) == 1, f"with {situation}: {len(guards)} patches have guards_pool")
+        expect(
+            argv_without_pool(launch.argv, subject.driver) != launch.argv,
+            f"with {situation}: a patch has guards_pool, but pool_options take nothing out of argv",
+        )
+
+
 CHECKS = (
     ConformanceRule("members", members),
     ConformanceRule("api-version", api_version),
@@ -373,6 +387,7 @@ CHECKS = (
     ConformanceRule("launch-ports", ports),
     ConformanceRule("launch-files", files),
     ConformanceRule("launch-keys", keys),
+    ConformanceRule("launch-guard", guard),
     ConformanceRule("launch-readiness", readiness),
     ConformanceRule("launch-ending", ending),
     ConformanceRule("launch-remarks", remarks),

@@ -261,6 +261,8 @@ _ENGINES: Final[MetricGroup[EngineSnapshot]] = MetricGroup(("engine",), _engine_
     Metric("kvtierd_engine_registered", "1 while the engine is connected to the MetaService.",
            lambda e: e.registered),
     Metric("kvtierd_engine_l3_detached", "1 while L3 is detached from the engine.", lambda e: e.l3_detached),
+    Metric("kvtierd_engine_pool_lost", "1 while the engine's pool guard keeps it from the pool, or is not loaded.",
+           lambda e: e.pool_lost),
     Metric("kvtierd_engine_query_tokens_total", "Prompt tokens looked up in a tier.",
            lambda e: {tier: total.query_tokens for tier, total in e.totals.items()}, ("tier",)),
     Metric("kvtierd_engine_hit_tokens_total", "Prompt tokens found in a tier.",

@@ -91,7 +91,7 @@ class ClusterStatusVerbs:
         running -= {
             e.unit
             for e in self._status.observer.build_snapshot().engines
-            if e.l3_detached or e.registered is False
+            if e.l3_detached or e.registered is False or (e.pool_lost and not e.registered)
         }
         providers = self._provider_bytes()
         summary = NodeSummary(

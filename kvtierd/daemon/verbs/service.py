@@ -270,7 +270,7 @@ class NodeVerbs:
                 # An engine stays ready while it is drained, and every caller would take that for success.
                 if restart is not None and is_old_process and limit.seconds > 0:
                     raise _not_restarted_error(restart)
-                answer = unit_message(view, node.detached_l3_note(view))
+                answer = unit_message(view, node.missing_l3_note(view))
                 answer.standby = standby
                 return answer
             await self._wait_one_poll(deadline)
@@ -323,9 +323,7 @@ class NodeVerbs:
         await self._operations.stop_all(wait_seconds)
         # ``STOP_ORDER`` lists every ``UnitKind``.
         views = sorted(self._node.supervisor.views(), key=lambda view: STOP_ORDER.index(view.kind))
-        return pb.StopAllReply(
-            units=[unit_message(view, self._node.detached_l3_note(view)) for view in views]
-        )
+        return pb.StopAllReply(units=[unit_message(view, self._node.missing_l3_note(view)) for view in views])
 
     @verb("Purge")
     async def purge(self) -> pb.PurgeReply:

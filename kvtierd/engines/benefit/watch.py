@@ -45,6 +45,9 @@ class BenefitWatch:
         view = node.view(unit_id)
         if spec is None or view is None or not node.settings.has_pool:
             return
+        if node.guards.why_no_pool(unit_id, view.instance):
+            self._trackers.pop(unit_id, None)  # its requests would count as misses of the pool
+            return
         if unit_id not in self._trackers:
             self._trackers = {
                 unit: tracker for unit, tracker in self._trackers.items() if node.plan.unit(unit)

@@ -7,7 +7,7 @@ and name.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from kvtierd.base.secrets.redact import redact
@@ -70,6 +70,23 @@ def note_config_file_problems(
         return
     for problem in _config_file_problems(file, engine, context, argv):
         remarks.note("engine.config-file", f"engine {engine.name}: {engine.args['config']}: {problem}")
+
+
+def refuse_pool_in_config_file(
+    engine: EngineSettings, context: EngineContext, pool_options: Collection[str], remarks: Remarks
+) -> None:
+    """Adds a refusal if a guarded engine's config file has one of the pool's options, or a key within one.
+
+    The command line no longer overrides that when the guard does not load, so the engine would have the pool unguarded.
+    """
+    names = (name.partition(".")[0] for name in context.file_args)
+    for name in dict.fromkeys(name for name in names if f"--{name}" in pool_options):
+        remarks.refuse(
+            "engine.config-file-pool",
+            f"engine {engine.name}: {engine.args['config']} has {name}, which could give it the pool without its guard",
+            f"remove {name} from that file: kvtierd overrides it, and writes its own from"
+            f" {_SETTING_BY_OPTION.get(name, 'args')} in [[engine]]",
+        )
 
 
 def _config_file_problems(

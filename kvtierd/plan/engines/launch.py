@@ -20,10 +20,12 @@ from kvtierd.plan.engines.config_overrides import (
     SERVED_NAME,
     args_in_effect,
     note_config_file_problems,
+    refuse_pool_in_config_file,
     served_names_in,
 )
 from kvtierd.plan.engines.identity import plan_identity
 from kvtierd.plan.engines.option_paths import option_paths
+from kvtierd.plan.engines.pool_options import driver_options
 from kvtierd.plan.environment import merge_env
 from kvtierd.plan.model import (
     NO_RESOURCES,
@@ -155,6 +157,8 @@ def plan_engine(
         return None
     _check_arguments(engine.name, launch.argv, context.profile, remarks)
     note_config_file_problems(engine, context, launch.argv, remarks)
+    if any(patch.guards_pool for patch in launch.patches):
+        refuse_pool_in_config_file(engine, context, driver_options(driver, "pool_options"), remarks)
     for note in launch.notes:
         remarks.note(note.code, f"engine {engine.name}: {note.message}")
     for hazard in launch.hazards:

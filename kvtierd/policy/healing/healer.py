@@ -5,7 +5,7 @@ The rule ``wrong-blocks`` or an operator empties the caches. This only observes 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.state_file import StateFile
@@ -18,6 +18,7 @@ from kvtierd.engines.identity import IdentityController
 from kvtierd.errors import StateError
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
+from kvtierd.node.stores.guard_reports import GuardedRun
 from kvtierd.node.stores.identities import UnprovenLoad
 from kvtierd.observe.snapshot import HealingSnapshot
 from kvtierd.plan.model import UnitSpec
@@ -41,6 +42,7 @@ class _StoredHealingState(Record):
     counted_lines: dict[str, tuple[str, list[int]]] = {}  # noqa: RUF012 - see ``FailedLoads.export_state``
     unconfirmed_loads: tuple[UnconfirmedLoad, ...] = ()
     replaced_weights: dict[str, ReplacedRun] = {}  # noqa: RUF012 - by unit
+    guarded_runs: dict[str, GuardedRun] = {}  # noqa: RUF012 - by unit
 
 
 class Healer:
@@ -67,6 +69,7 @@ class Healer:
         self._file = StateFile(node.state_dir / HEALING.name, HEALING, node.events.report_damaged_file)
         self._saved = self._file.load(_StoredHealingState.from_stored, _StoredHealingState())
         failed_loads.restore(self._saved.counted_lines)
+        node.guards.runs = dict(self._saved.guarded_runs)
         self.replaced = replaced
         replaced.runs = self._saved.replaced_weights
         self.unconfirmed = UnconfirmedLoads(
@@ -106,6 +109,29 @@ class Healer:
         self.incidents.record_changed_weights(node.name, ended, self._refresh_runs())
         self._save()
 
+    def clear_guard_report(self, spec: UnitSpec) -> None:
+        """Removes the report of the unit's last run before a start. Its late saves open an incident first."""
+        guards = self._node.guards
+        guards.track(spec)
+        if spec.id not in guards.runs:
+            return
+        guards.refresh()
+        self._record_late_saves(self._refresh_runs())
+        self._save()  # before the only other record of them is gone
+        guards.remove(spec.id)
+        guards.track(spec)
+        self._save()
+
+    def _record_late_saves(self, runs: Sequence[EngineRun]) -> None:
+        """Opens incidents for all engines of the pool, with an error event, if a guard reports a new late save."""
+        node = self._node
+        for unit in node.guards.take_late_saves():
+            text = "a save has outlasted its lease, and may have overwritten any block in the pool"
+            node.events.add("error", "engine.late-save", text, unit=unit)
+            # Peers do not tell which plugins their engines have.
+            named = {engine.plugin for engine in node.settings.engine} | {run.plugin for run in runs}
+            self.incidents.record_late_save(node.name, unit, {*node.plugins.drivers, *named}, runs)
+
     def _update_incidents(self) -> None:
         """Opens, advances and heals incidents from what engines, peers and pool report, adds events, and saves.
 
@@ -125,6 +151,7 @@ class Healer:
             )
             node.events.add("error", "engine.weights-changed", text, unit=run.unit)
             self.incidents.record_changed_weights(node.name, run, runs)
+        self._record_late_saves(runs)
         ignoring_runs = self._runs_ignoring_failed_loads() | earlier_runs
         failed = self._failed_loads.take_failed_runs()
         ignored = [run for key, run in ignoring_runs.items() if key in failed]
@@ -172,7 +199,9 @@ class Healer:
                 weights = last.weights  # a run that is stopping reports none
             outcome = spec.on_failed_load
             if outcome == "unknown" and not view.stale:
-                outcome = planned.on_failed_load  # an earlier release has started it from the same settings
+                # An earlier release has started it from the same settings, but without a guard.
+                lacks_guard = planned.pool_guard is not None and spec.pool_guard is None
+                outcome = "ignores" if lacks_guard else planned.on_failed_load
             self._ignores_failed_loads[spec.id] = outcome == "ignores"
             self._last_runs[spec.id] = EngineRun(spec.id, view.instance, spec.plugin or "", weights, role)
             runs.append(self._last_runs[spec.id])
@@ -263,13 +292,16 @@ class Healer:
         loads = self.unconfirmed.persistent_loads
         saved = (self._saved.incidents, self._saved.counted_lines, self._saved.unconfirmed_loads)
         replaced = dict(self.replaced.runs)
-        if (self.incidents.all, counted_lines, loads) == saved and replaced == self._saved.replaced_weights:
+        guarded = dict(self._node.guards.runs)
+        has_same_runs = (replaced, guarded) == (self._saved.replaced_weights, self._saved.guarded_runs)
+        if (self.incidents.all, counted_lines, loads) == saved and has_same_runs:
             return
         stored = _StoredHealingState(
             incidents=self.incidents.all,
             counted_lines=counted_lines,
             unconfirmed_loads=loads,
             replaced_weights=replaced,
+            guarded_runs=guarded,
         )
         with suppress_and_log("save the state of healing", StateError):  # the status reports a full directory
             self._file.write(stored.model_dump(mode="json"))
@@ -297,7 +329,7 @@ class Healer:
         }
         reasons = filter(None, map(self._why_not_purge, incidents))
         number, opened_by = min(incident.id for incident in incidents)
-        cause = join_names([incident.cause for incident in incidents])
+        cause = join_names(list(dict.fromkeys(incident.cause for incident in incidents)))
         return HealingSnapshot(cause, suspects, next(reasons, ""), incident=f"{number} of {opened_by}")
 
     def is_suspect(self, node: str, unit: str) -> bool:
@@ -325,40 +357,44 @@ class Healer:
         return None
 
     def problems(self) -> list[str]:
-        """Returns a status line for each engine with replaced weights, open incident and unconfirmed failed load."""
+        """Returns a status line for each engine with replaced weights, cause of incidents and unconfirmed load."""
+        by_cause: dict[str, list[Incident]] = {}
+        for incident in self.incidents.open:
+            by_cause.setdefault(incident.cause, []).append(incident)
         return [
             *self.replaced.problems(),
-            *map(self._describe_incident, self.incidents.open),
+            *map(self._describe_incidents, by_cause.values()),
             *self.unconfirmed.problems(),
         ]
 
     def _describe_remedy_by_hand(self, incident: Incident) -> str:
         """Returns the commands that heal an incident which is not open, and so has no quarantine."""
-        text = ", then ".join(self._healing_commands(incident, must_stop=True))
+        text = ", then ".join(self._healing_commands([incident], must_stop=True))
         if any(suspects_on_peer(peer, incident) for peer in self._fresh_peer_facts()):
             # This node learns of their stops only by heartbeat, and an earlier purge would not count.
             text += ". Purge only when this problem names no engine to stop"
         return text
 
-    def _describe_incident(self, incident: Incident) -> str:
-        """Returns an open incident's status line: its cause, what blocks the policy, and how to heal it by hand."""
-        text = f"{incident.cause}, so cached blocks and answers may be wrong"
+    def _describe_incidents(self, incidents: Sequence[Incident]) -> str:
+        """Returns the status line of open incidents with one cause: what blocks the policy, and how to heal by hand."""
+        text = f"{incidents[0].cause}, so cached blocks and answers may be wrong"
         if self.quarantine.in_force:
             text += "; the pool gives no hits until they are gone"
         no_quarantine = why_not_heal(self._node.settings.policy) or self.quarantine.obstacle
         if why := no_quarantine or self._why_policy_waits():
             text += f"; the policy cannot remove them now ({why})"
-        commands = self._healing_commands(incident, must_stop=bool(no_quarantine))
+        commands = self._healing_commands(incidents, must_stop=bool(no_quarantine))
         return f"{text}. To remove them by hand: {', then '.join(commands)}"
 
-    def _healing_commands(self, incident: Incident, *, must_stop: bool) -> list[str]:
-        """Returns the operator's steps that heal the incident, in order. ``must_stop``: a restart is not enough."""
+    def _healing_commands(self, incidents: Sequence[Incident], *, must_stop: bool) -> list[str]:
+        """Returns the operator's steps that heal the incidents, in order. ``must_stop``: a restart is not enough."""
         verb = "stop" if must_stop else "restart --now"
-        units = sorted(incident.suspects, key=lambda unit: (unit in self.incidents.exposed, unit))
+        suspects = {unit for incident in incidents for unit in incident.suspects}
+        units = sorted(suspects, key=lambda unit: (unit in self.incidents.exposed, unit))
         commands = [f"kvtierctl {verb} {unit_name(unit)}" for unit in units]
         for peer in self._fresh_peer_facts():
-            remaining = suspects_on_peer(peer, incident)
-            if remaining and is_tracking_incident(peer, incident):
+            remaining = sorted({unit for incident in incidents for unit in suspects_on_peer(peer, incident)})
+            if remaining and all(is_tracking_incident(peer, incident) for incident in incidents):
                 commands.append(f"empty the engines of {peer.node} as its status says")
             elif remaining:
                 commands += [f"kvtierctl stop {unit_name(unit)} on {peer.node}" for unit in remaining]

@@ -104,6 +104,17 @@ class Incidents:
         cause = f"{run.unit} on {node} may have loaded other weights than its keys named"
         self._open_with_next_number(node, Incident(run.plugin, run.weights, cause=cause), runs)
 
+    def record_late_save(
+        self, node: str, unit: str, plugins: Iterable[str], runs: Sequence[EngineRun]
+    ) -> None:
+        """Opens an incident for all keys of each plugin, since a late save can overwrite any block in the pool.
+
+        One incident has one plugin: that is all that the nodes of release 0.6 understand.
+        """
+        cause = f"a save of {unit} on {node} has outlasted its lease"
+        for plugin in sorted(plugins):
+            self._open_with_next_number(node, Incident(plugin, "", cause=cause), runs)
+
     def record_flush(self, unit: str, instance: str) -> None:
         """Removes a flushed run from all suspects. The unit must not have been ``exposed`` since the flush began."""
         for incident in self.open:

@@ -20,7 +20,7 @@ def evaluate_pool_harms(
     rule = "pool-harms"
     for engine in snapshot.engines:
         benefit = engine.benefit
-        if benefit is None or not engine.uses_pool or engine.l3_detached:
+        if benefit is None or not engine.has_l3:
             yield Finding(rule, engine.unit, FindingState.CLEAR, "no requests use L3 now")
             continue
         text = summarize(benefit)

@@ -45,11 +45,11 @@ def evaluate_engine_unregistered(
     proposed while there is no master or the MetaService does not answer.
     """
     rule = "engine-unregistered"
-    using = [e for e in snapshot.engines if e.uses_pool and not e.l3_detached and e.instance is not None]
+    using = [e for e in snapshot.engines if e.has_l3 and e.instance is not None]
     lost = [e for e in using if e.registered is False]
     for engine in snapshot.engines:
         why = why_metrics_unusable(engine, snapshot, policy)
-        if not engine.uses_pool or engine.l3_detached:
+        if not engine.has_l3:
             yield Finding(rule, engine.unit, FindingState.CLEAR, "it does not use L3 now")
         elif why:
             yield Finding(rule, engine.unit, FindingState.UNKNOWN, why)
@@ -116,7 +116,7 @@ def _why_exempt(engine: EngineSnapshot, policy: PolicySettings) -> str:
 
     An engine is exempt if it does not use L3, or if it ignores failed loads and ``wrong-blocks`` may heal it.
     """
-    if not engine.uses_pool or engine.l3_detached:
+    if not engine.has_l3:
         return "it does not use L3 now"
     if engine.ignores_failed_loads and why_not_heal(policy) is None:
         return "it ignores failed loads: see wrong-blocks"

@@ -36,7 +36,7 @@ def evaluate_zero_hits(
     for engine in snapshot.engines:
         why = why_metrics_unusable(engine, snapshot, policy)
         queried, hit = token_counts(tier_window(engine, HOUR_SECONDS, "L3"))
-        if not engine.uses_pool or engine.l3_detached:
+        if not engine.has_l3:
             yield Finding(rule, engine.unit, FindingState.CLEAR, "it does not use L3 now")
             continue
         if why or queried is None or hit is None:

@@ -47,7 +47,8 @@ async def find_clients(
 ) -> dict[str, PoolClient]:
     """Returns the pool's clients by unit id.
 
-    Units that are starting have their own deadline and are left out, and so are engines whose L3 is detached.
+    Units that are starting have their own deadline and are left out, and so are engines whose L3 is detached, or
+    that have not joined for the sake of their guard.
     """
     rows = pool.status.clients if pool.status is not None else None
     views = [v for v in node.supervisor.views() if v.kind in {"pool", "engine"} and v.started]
@@ -65,6 +66,9 @@ async def find_clients(
             client = _with_state_from_endpoint(client, {pid, *processes}, rows)
         elif pid is not None and plan.direct is not None:
             client = await _with_state_from_sockets(client, pid, plan.direct)
+        has_joined = bool(client.linked or client.pids)
+        if not has_joined and node.guards.why_no_pool(view.id, view.instance):
+            continue  # it may have no client at all, and a restart would not change that
         if client.holder and not client.ranks:
             client = dataclasses.replace(client, ranks=await _read_logged_rank(node, pool, client))
         clients[view.id] = client

@@ -153,6 +153,11 @@ class UnitExecutor:
             started_as = managed.started_spec.on_failed_load if managed.started_spec else "unknown"
             if spec.on_failed_load != started_as:
                 spec = spec.model_copy(update={"on_failed_load": started_as})
+            started = managed.started_spec
+            if (
+                started is not None and spec.pool_guard != started.pool_guard
+            ):  # a guard comes only with a start
+                spec = spec.model_copy(update={"patches": started.patches})
             self._set_started_spec(managed, spec)
 
     def begin_restart_in_place(self, managed: ManagedUnit) -> None:

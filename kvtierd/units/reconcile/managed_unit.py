@@ -136,7 +136,7 @@ class ManagedUnit:
         if started_digest != process.spec_digest:
             return self.spec
         differs = started_digest != self.spec_digest or started.on_failed_load != self.spec.on_failed_load
-        return started if differs else self.spec
+        return started if differs or started.pool_guard != self.spec.pool_guard else self.spec
 
     def spec_to_probe(self) -> UnitSpec:
         """Returns ``run_spec``, or the placeholder without probes while the unit has no plan.

@@ -68,17 +68,17 @@ async def test_off_and_on_are_said_and_remembered(node, engine):
     assert (off.unit, off.on, engine.asked) == (ID, False, ["DELETE"])
     assert "kvtierctl l3 attach e" in off.note
     assert "part of the pool" not in off.note
-    assert "detached by an operator" in node.detached_l3_note(node.view(ID))
+    assert "detached by an operator" in node.missing_l3_note(node.view(ID))
     on = await verbs.switch("e", on=True, wait_seconds=5)
     assert (on.on, engine.asked) == (True, ["DELETE", "PUT"])
-    assert node.detached_l3_note(node.view(ID)) == ""
+    assert node.missing_l3_note(node.view(ID)) == ""
     assert event_kinds(node) == ["engine.l3-detached", "engine.l3-attached"]
 
 
 async def test_who_took_it_off_is_said_and_known_to_the_next_daemon(node, engine, tmp_path):
     off = await control(node).switch("e", on=False, wait_seconds=5, by="the policy")
     assert off.note == InOrder("detached", "policy")
-    assert "detached by the policy" in node.detached_l3_note(node.view(ID))
+    assert "detached by the policy" in node.missing_l3_note(node.view(ID))
     file = tmp_path / "l3-detached.json"
     again = DetachedEngines(file)
     assert (again.is_detached(ID, node.view(ID).instance), again.detached_by(ID)) == (True, "the policy")
@@ -111,7 +111,7 @@ async def test_it_stays_off_while_other_clients_may_still_use_its_former_memory(
     with pytest.raises(UnitError, match="release the former memory"):
         await control(node).switch("e", on=True, wait_seconds=5)
     assert engine.asked == ["DELETE"]
-    assert "detached" in node.detached_l3_note(node.view(ID))
+    assert "detached" in node.missing_l3_note(node.view(ID))
 
 
 async def test_replaced_weights_keep_l3_off_even_if_the_engine_cannot_be_scraped(node, engine):
@@ -125,9 +125,9 @@ async def test_replaced_weights_keep_l3_off_even_if_the_engine_cannot_be_scraped
 async def test_the_remark_is_of_one_run(node, engine):
     await control(node).switch("e", on=False, wait_seconds=5)
     node.supervisor.change(ID, instance="2")
-    assert node.detached_l3_note(node.view(ID)) == ""
+    assert node.missing_l3_note(node.view(ID)) == ""
     node.supervisor.change(ID, instance="1", pid=None)
-    assert node.detached_l3_note(node.view(ID)) == "", "it ended"
+    assert node.missing_l3_note(node.view(ID)) == "", "it ended"
 
 
 @pytest.mark.parametrize(
@@ -148,7 +148,7 @@ async def test_a_refusal_changes_nothing_and_is_an_event(node, engine):
     engine.answer = refuse
     with pytest.raises(EngineRefusedError):
         await control(node).switch("e", on=False, wait_seconds=5)
-    assert node.detached_l3_note(node.view(ID)) == ""
+    assert node.missing_l3_note(node.view(ID)) == ""
     (event,) = node.events.last()
     assert (event.kind, event.severity) == ("engine.l3-switch", "warning")
     assert "Unauthorized" in event.message
@@ -164,7 +164,7 @@ async def test_an_engine_that_restarts_meanwhile_is_not_called_detached(node, en
     with pytest.raises(UnitError) as refused:
         await control(node).switch("e", on=False, wait_seconds=5)
     assert refused.value.stable_code == "engine.restarted"
-    assert node.detached_l3_note(node.view(ID)) == ""
+    assert node.missing_l3_note(node.view(ID)) == ""
 
 
 @pytest.mark.usefixtures("virtual_time")
@@ -186,7 +186,7 @@ async def test_what_cannot_be_written_down_is_said(node, tmp_path, engine):
     (tmp_path / "l3-detached.json").mkdir()
     reply = await control(node).switch("e", on=False, wait_seconds=5)
     assert "will not know it" in reply.note
-    assert "detached by an operator" in node.detached_l3_note(node.view(ID))
+    assert "detached by an operator" in node.missing_l3_note(node.view(ID))
 
 
 async def test_an_engine_that_restarts_after_its_answer_is_not_called_detached(node, engine):

@@ -14,6 +14,7 @@ from kvtierd.cli import main
 from kvtierd.command_lines.docker import parse_mount, read_docker_line
 from kvtierd.command_lines.imported import EngineCommand
 from kvtierd.command_lines.options import flatten_options
+from kvtierd.command_lines.pool_args import with_pool_args
 from kvtierd.importing.differences import planned_env
 from kvtierd.importing.pool import parse_conf_values
 from kvtierd.node.planning.inputs import plan_for, read_inventory
@@ -157,7 +158,32 @@ def test_every_value_arrives_unchanged_in_a_container(lab):
     command = [lab.root / "bin/python3" if word.endswith("/python3") else word for word in container.command]
     argv, variables = record(command, PYTHONPATH="/of/the/image")
     assert ("--chat-template", AWKWARD) in itertools.pairwise(argv)
-    assert variables["PYTHONPATH"] == f"{path}:/of/the/image"
+    assert variables["PYTHONPATH"] == f"{lab.directory}/engines/qwen3/patches:{path}:/of/the/image"
+
+
+@pytest.mark.parametrize("runner", ["host", "docker"])
+def test_only_the_guard_brings_the_pool_and_it_can_report(lab, runner):
+    lab.write(single_host(**{**ON_HOST, "python": lab.root / "bin/python3"} if runner == "host" else {}))
+    work = lab.directory / "engines/qwen3"
+    (work / "pool-guard.json").write_text("of the last run")
+    argv, variables = lab.run("engine-qwen3")
+    if runner == "docker":
+        container = read_docker_line(["docker", *argv])
+        variables = dict(entry.split("=", 1) for entry in container.values("env"))
+        assert f"type=bind,source={work},target={work}" in container.values("mount")
+    assert "--kv-transfer-config" not in argv
+    option, value = json.loads(variables["KVTIERD_POOL_ARGS"])
+    assert (option, json.loads(value)["kv_connector"]) == ("--kv-transfer-config", "AscendStoreConnector")
+    assert f"{work}/patches" in " ".join((*argv, *variables.values()))
+    assert (work / "patches/kvtierd_pool_guard/report.py").is_file()
+    assert not (work / "pool-guard.json").exists()
+
+
+def test_without_patches_the_pool_is_on_the_command_line(lab):
+    lab.write(merge(single_host(), {"node": {"patch_engines": False}}))
+    assert "--kv-transfer-config" in lab.run("engine-qwen3")[0]
+    assert not (lab.directory / "engines/qwen3/patches").exists()
+    assert "no pool guard" in lab.read("README.md")
 
 
 @pytest.mark.parametrize("runner", ["host", "docker"])
@@ -368,6 +394,7 @@ def describe_docker_run(argv):
     if command[0] == "sh":
         facts.update(re.findall(r"export (\w+)=(.*)", command[2]))
         command = command[4:]
+    command = with_pool_args(tuple(command), facts)
     options = load_plugins().bounded["vllm-ascend"].import_command(EngineCommand(argv=command)).options
     return facts | {"program": command[:3]} | {f"--{k}": v for k, v in flatten_options(options).items()}
 

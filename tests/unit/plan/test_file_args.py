@@ -69,6 +69,15 @@ def test_a_file_that_agrees_with_the_settings_gets_no_note(plan, plugin):
     assert "engine.config-file" not in {note.code for note in agreeing.notes}
 
 
+@pytest.mark.parametrize(
+    "line",
+    ["kv-transfer-config: {kv_connector: AscendStoreConnector}", "kv_transfer_config.kv_role: kv_both"],
+)
+def test_a_file_cannot_bring_the_pool_past_the_guard(plan, line):
+    assert [refusal.code for refusal in plan(VLLM, line).refusals] == ["engine.config-file-pool"]
+    assert plan(VLLM, line, 'args.l3 = "off"').refusals == ()
+
+
 def test_the_verb_reads_the_file_also_with_a_recorded_inventory(plan, tmp_path, capsys):
     plan(VLLM, "port: 8222", reads=False)
     with pytest.raises(SystemExit):

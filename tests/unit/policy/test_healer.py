@@ -17,12 +17,16 @@ from kvtierd.endpoint.control import EndpointControl
 from kvtierd.endpoint.relay.actions import Mode
 from kvtierd.endpoint.state.machine import EndpointState
 from kvtierd.engines.failed_loads import FailedLoads
+from kvtierd.engines.guards import GuardWatch
 from kvtierd.engines.identity import IdentityController
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.scraper import EngineScraper, TimedObservation
 from kvtierd.node.restart_queue import Restart
+from kvtierd.node.stores.guard_reports import GuardReports
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.plan.engine import EngineObservation
+from kvtierd.plan.model import EnginePatch
+from kvtierd.plugins import PluginSet
 from kvtierd.policy.actions import build_restart_request
 from kvtierd.policy.decider import Decider
 from kvtierd.policy.healing.healer import Healer
@@ -369,3 +373,75 @@ async def test_weights_that_are_replaced_while_l3_is_detached_harm_nobody(lab):
     lab.node.detached.set_detached(A, "1")
     await lab.replace_weights(A)
     assert (lab.healer.problems(), event_kinds(lab.node)) == ([], [])
+
+
+GUARD = EnginePatch(name="guard", marker_name="report.json", harm="harm", guards_pool=True)
+
+
+@pytest.fixture
+def guarded(lab):
+    """Engine A has a guard, whose report has a late save that no daemon has read. B is of another plugin."""
+    node = lab.node
+    spec = unit_spec(A, uses_pool=True, plugin="one", patches=(GUARD,))
+    other = unit_spec(B, uses_pool=True, plugin="two")
+    node.plan = node.plan.model_copy(update={"units": (spec, other, unit_spec(HOLDER))})
+    node.plugins = mock_of(PluginSet, drivers={"of-a-peer": None})
+    lab.healer.clear_guard_report(spec)
+    report = node.guards.path_of(A)
+    report.parent.mkdir(parents=True)
+    report.write_text('{"in_effect": true, "late_saves": 1}')
+    return spec
+
+
+async def restart_daemon_and_read_reports(lab):
+    lab.node.guards = GuardReports(lab.node.state_dir)
+    lab.start_daemon()
+    for _ in range(2):
+        GuardWatch(lab.node, lambda _: {}).run_round(lab.node.plan)
+        await lab.rounds()
+
+
+async def test_a_late_save_makes_every_engine_a_suspect_once(lab, guarded):
+    await restart_daemon_and_read_reports(lab)
+    assert {incident.plugin for incident in lab.healer.incidents.open} == {"one", "two", "of-a-peer"}
+    (problem,) = lab.healer.problems()
+    assert f"restart --now {A}, then kvtierctl restart --now {B}, then kvtierctl purge" in problem
+    await lab.purge()  # too early
+    lab.restart_both()
+    await lab.rounds()
+    assert [proposal.action for proposal in lab.decide()] == [Purge()]
+    await lab.purge()
+    await restart_daemon_and_read_reports(lab)
+    assert event_kinds(lab.node) == ["engine.late-save", "tier.healed"]
+
+    lab.healer.clear_guard_report(guarded)
+    lab.node.guards.path_of(A).write_text('{"late_saves": 1}')  # of the next run
+    await restart_daemon_and_read_reports(lab)
+    assert lab.healer.incidents.open
+
+
+async def test_a_late_save_is_counted_before_a_start_removes_the_report(lab, guarded):
+    lab.stop(A)
+    lab.healer.clear_guard_report(guarded)
+    assert not lab.node.guards.path_of(A).exists()
+    await restart_daemon_and_read_reports(lab)
+    assert lab.healer.is_suspect("a", B)
+
+
+@pytest.mark.usefixtures("guarded")
+async def test_a_late_save_outlasts_the_removal_of_its_engine(lab):
+    lab.node.plan = lab.node.plan.model_copy(update={"units": lab.node.plan.units[1:]})
+    del lab.node.supervisor.shown[A]
+    await restart_daemon_and_read_reports(lab)
+    assert lab.healer.is_suspect("a", B)
+    assert lab.node.guards.runs == {}
+
+
+async def test_a_report_that_cannot_be_removed_does_not_vouch_for_the_next_run(lab, guarded):
+    with mock.patch("pathlib.Path.unlink", side_effect=PermissionError):
+        lab.healer.clear_guard_report(guarded)
+    await restart_daemon_and_read_reports(lab)
+    assert "could not be removed" in lab.node.guards.why_no_pool(A, "1")
+    lab.healer.clear_guard_report(guarded)
+    assert not lab.node.guards.is_left_over(A)
+    assert event_kinds(lab.node).count("engine.late-save") == 1

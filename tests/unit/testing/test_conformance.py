@@ -27,7 +27,7 @@ from kvtierd.plan.engine import (
     TierTokens,
 )
 from kvtierd.plan.engine_profile import EngineOption
-from kvtierd.plan.model import FileSpec, Note, Readiness, RestartPolicy, StopPolicy
+from kvtierd.plan.model import EnginePatch, FileSpec, Note, Readiness, RestartPolicy, StopPolicy
 from kvtierd.plugins import load_plugins
 from kvtierd.testing import Subject, conformance_problems, engine_context
 from kvtierd.testing.checks import CHECKS, shape_problems
@@ -217,6 +217,7 @@ def nervous(self: Good, line: str) -> EngineObservation | None:
 
 OTHER_ENGINE = EngineProfile(options=(EngineOption(names=("--of-another-engine",)),))
 
+GUARD = EnginePatch(name="guard", marker_name="report.json", harm="harm", guards_pool=True)
 MUTANTS: list[tuple[str, type[Good]]] = [
     ("members", with_member(flush=None)),
     ("members", with_member(default_port="8100")),
@@ -233,6 +234,7 @@ MUTANTS: list[tuple[str, type[Good]]] = [
     ("launch-keys", launching(lambda launch, context: {"kv_inputs": None})),
     ("launch-keys", launching(lambda _, c: {"kv_inputs": KvInputs(weights=("/m",), options={"path": c.model})})),
     ("launch-keys", launching(lambda launch, context: {"files": (FileSpec(path="/f", content=IDENTITY_MARK),)})),
+    ("launch-guard", launching(lambda launch, context: {"argv": ("serve",), "patches": (GUARD,)})),
     ("launch-repeatable", launching(lambda launch, context: {"env": launch.env | {"T": str(time.monotonic_ns())}})),
     ("launch-repeatable", launching(lambda launch, context: {"env": launch.env | {"HOME": os.environ.get("HOME", "")}})),
     ("launch-argv", launching(lambda launch, context: {"argv": ("bash", "-lc", " ".join(launch.argv))})),

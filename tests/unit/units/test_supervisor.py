@@ -16,7 +16,7 @@ import pytest
 from kvtierd.cli.units import unit_reason
 from kvtierd.daemon.report import unit_message
 from kvtierd.errors import UnitError
-from kvtierd.plan.model import KeyPlan, LogProbe, Readiness, RestartPolicy, StopPolicy, UnitSpec
+from kvtierd.plan.model import EnginePatch, KeyPlan, LogProbe, Readiness, RestartPolicy, StopPolicy, UnitSpec
 from kvtierd.units import procfs
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.probes import ProbeResult
@@ -246,6 +246,14 @@ async def test_a_running_engine_does_not_learn_to_recompute_from_a_later_plan(wo
         world.plan = [spec(on_failed_load=on_failed_load)]
         await world.steps()
     assert world.supervisor.running_spec(world.plan[0]).on_failed_load == "ignores"
+
+
+async def test_a_running_engine_gets_no_guard_from_a_later_plan(world):
+    guard = EnginePatch(name="guard", marker_name="report.json", harm="harm", guards_pool=True)
+    for patches in ((), (guard,)):
+        world.plan = [spec(patches=patches)]
+        await world.steps()
+    assert world.supervisor.running_spec(world.plan[0]).pool_guard is None
 
 
 async def test_secrets_that_a_unit_prints_are_not_shown(world: World) -> None:

@@ -4,6 +4,9 @@ STAND_IN_IMPORT_SECONDS makes it as slow as the real one before it handles signa
 """
 
 import argparse
+import contextlib
+import importlib.metadata
+import importlib.util
 import json
 import os
 import runpy
@@ -12,6 +15,8 @@ import time
 from pathlib import Path
 
 import torch_npu
+
+GUARD = "kvtierd_pool_guard"
 
 
 def parse(*, with_verb):
@@ -28,6 +33,18 @@ def parse(*, with_verb):
     return parser.parse_args()
 
 
+def load_pool_guard():
+    """Does what the guard does at the start, if its entry point and its files are on PYTHONPATH."""
+    names = {point.name for point in importlib.metadata.entry_points(group="vllm.general_plugins")}
+    guard = importlib.util.find_spec(GUARD) if GUARD in names else None
+    if guard is None or guard.origin is None or "KVTIERD_POOL_ARGS" not in os.environ:
+        return
+    report = {"in_effect": True, "failed_loads": 0, "late_saves": 0, "pool_lost": {}}
+    with contextlib.suppress(OSError):  # a guard that cannot report gives no pool
+        (Path(guard.origin).parents[2] / "pool-guard.json").write_text(json.dumps(report))
+        sys.argv += json.loads(os.environ["KVTIERD_POOL_ARGS"])
+
+
 def leave_traces():
     """Where the real one writes: the compiler into the working directory, vLLM and CANN into the home."""
     for directory in (Path("kernel_meta"), Path.home() / ".cache/vllm", Path.home() / "ascend/log"):
@@ -37,6 +54,7 @@ def leave_traces():
 
 
 def main(*, with_verb=True):
+    load_pool_guard()
     given = parse(with_verb=with_verb)
     time.sleep(float(os.environ.get("STAND_IN_IMPORT_SECONDS", "0")))
     model = getattr(given, "model_tag", None) or given.model
