@@ -57,7 +57,7 @@ def test_a_late_save_is_healed_and_a_lost_pool_is_a_problem():
         for command in re.findall(r"kvtierctl (apply|restart \S+)", problem):
             kvtierctl(node, *command.split())
         wait_until(lambda: not node.status().problems, 30, state)
-        kvtierctl(node, "verify", "--yes")
+        kvtierctl(node, "verify", "--yes", "engine-ref")
         assert count_events(node, "engine.late-save") == count_events(node, "engine.pool-lost") == 1
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -13,6 +14,8 @@ from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnR
 from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.daemon.export.families import metric_families
 from kvtierd.daemon.sources import NodeSources
+from kvtierd.engines.guards import GuardWatch
+from kvtierd.engines.log_records import ReportOrigin
 from kvtierd.engines.monitor import EngineMonitor
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.scraper import TimedObservation
@@ -23,7 +26,7 @@ from kvtierd.observe.observer import Sources
 from kvtierd.observe.snapshot import EngineIdentity, HostSnapshot
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.engine import EngineObservation
-from kvtierd.plan.model import EngineTalk, HttpCall, HugepagePlan, PoolPlan
+from kvtierd.plan.model import EnginePatch, EngineTalk, HttpCall, HugepagePlan, PoolPlan
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.client_recovery import MetaServiceState, PoolClient
 from kvtierd.pool.controller import PoolController
@@ -328,3 +331,23 @@ def test_a_pool_out_of_reach_is_no_fault_of_the_engines(
     sample_clients(link, is_open=is_open)
     assert sources.engines()[0].engine.registered is (False if is_open else None)
     assert engines.hangs._pool_away() is (state != "joinable")
+
+
+@pytest.mark.parametrize(("guards_pool", "counted", "is_logged"), [(True, 3, False), (False, 1, True)])
+async def test_with_a_guard_only_its_report_counts_failed_loads(
+    node, engines, sources, guards_pool, counted, is_logged
+):
+    patch = EnginePatch(name="guard", marker_name="report.json", harm="harm", guards_pool=guards_pool)
+    spec = unit_spec(ENGINE, uses_pool=True, patches=(patch,))
+    change_plan(node, units=(spec,))
+    report = node.state_dir / "engines" / spec.name / patch.marker_name
+    report.parent.mkdir(parents=True)
+    report.write_text('{"in_effect": true, "failed_loads": 3}')
+    GuardWatch(node, lambda _: {}).run_round(node.plan)
+    engines.scraper.samples[ENGINE] = TimedObservation(EngineObservation(), NOW, "1")
+    logged = EngineObservation(failed_loads=1)
+    lines = [("genuine", logged, ReportOrigin.ENGINE)]
+    engines.lines._store_batch(ENGINE, "1", mock.Mock(values=logged, load_reports=lines))
+    (sample,) = sources.engines()
+    assert sample.observation.failed_loads == counted
+    assert bool(engines.lines.failed_loads.take_failed_runs()) is is_logged

@@ -467,3 +467,10 @@ def test_data_parallel_ranks_may_share_a_lookup_port(tmp_path, ranks, severity):
     for pid, rank in enumerate(ranks, start=20):
         process(tmp_path, pid, 1, "vllm", *vllm("--data-parallel-rank", rank))
     assert look("lookup-port", tmp_path, ()).severity == severity
+
+
+def test_the_lookup_port_of_a_running_engine_is_found_behind_its_guard(tmp_path):
+    variable = "KVTIERD_POOL_ARGS=" + json.dumps(vllm()[-2:])
+    process(tmp_path, 20, 1, "vllm", *vllm(transfer=None), env=[variable])
+    process(tmp_path, 21, 1, "vllm", *vllm())
+    assert look("lookup-port", tmp_path, ()).severity == "fail"
