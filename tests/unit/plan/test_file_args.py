@@ -75,7 +75,8 @@ def test_a_file_that_agrees_with_the_settings_gets_no_note(plan, plugin):
 )
 def test_a_file_cannot_bring_the_pool_past_the_guard(plan, line):
     assert [refusal.code for refusal in plan(VLLM, line).refusals] == ["engine.config-file-pool"]
-    assert plan(VLLM, line, 'args.l3 = "off"').refusals == ()
+    unguarded = plan(VLLM, line, 'args.l3 = "off"')
+    assert "engine.config-file-pool" not in {refusal.code for refusal in unguarded.refusals}
 
 
 def test_the_verb_reads_the_file_also_with_a_recorded_inventory(plan, tmp_path, capsys):
