@@ -3,11 +3,17 @@
 import concurrent.futures
 import os
 import threading
+import time
 
 import pytest
+from kvtierd_vllm.pool_guard.memcache import LEASE_SECONDS
 
+from kvtierd.emulator.delays import is_waiting, set_delays
 from tests.engines import guard_faults as faults
+from tests.engines.connector_lab import prompt
 from tests.engines.guard_kinds import running_kinds
+from tests.support.demo_node import kvtierctl
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
 
@@ -94,3 +100,37 @@ def test_without_the_guard_answers_are_wrong_and_engines_hang(version, harms, re
                 if not getattr(tallies[kind], harm):
                     unharmed.append((kind, fault.__name__))
     assert unharmed == []
+
+
+def stall_next_copy(subject, tokens):
+    """Asks while the card takes longer than the lease for a copy."""
+    root = subject.engine.node.directory / "run" / "emulation"
+    pid = subject.last_rank_pid()
+    set_delays(root, copy_seconds=60, pid=pid)
+    with subject.asking([tokens]):
+        wait_until(lambda: is_waiting(root, "copy", pid), what="a copy begins")
+        time.sleep(LEASE_SECONDS + 0.5)
+        set_delays(root, copy_seconds=0, pid=pid)
+
+
+def test_a_late_load_is_recomputed_and_a_late_save_is_healed(reference):
+    with running_kinds("0.30", ["default"], guarded=True) as lab:
+        engine = lab["default"]
+        subject = faults.Subject(engine)
+
+        def list_events():
+            return [event.kind for event in lab.node.client.events()]
+
+        subject.store("late load")
+        stall_next_copy(subject, prompt("late load"))
+        assert engine.failed_loads() == 1
+        assert "engine.late-save" not in list_events()
+
+        lab.node.configure({"policy": {"dry_run": False}})
+        kvtierctl(lab.node, "apply")
+        stall_next_copy(subject, prompt("late save"))
+        wait_until(lambda: "tier.healed" in list_events(), 120, lab.cluster.told)
+        assert "engine.late-save" in list_events()
+        assert subject.ask(prompt("late load")) == 0
+        tally = subject.judge(reference)
+        assert (tally.wrong, tally.failed) == (0, 0)

@@ -75,16 +75,17 @@ def note_config_file_problems(
 def refuse_pool_in_config_file(
     engine: EngineSettings, context: EngineContext, pool_options: Collection[str], remarks: Remarks
 ) -> None:
-    """Adds a refusal if a guarded engine's config file has one of the pool's options, or a key within one.
+    """Adds a refusal if a guarded engine's config file has a dotted key within one of the pool's options.
 
-    The command line no longer overrides that when the guard does not load, so the engine would have the pool unguarded.
+    Such keys replace that option of the command line, so the engine could have the pool without its guard.
     """
-    names = (name.partition(".")[0] for name in context.file_args)
+    names = (name.partition(".")[0] for name in context.file_args if "." in name)
     for name in dict.fromkeys(name for name in names if f"--{name}" in pool_options):
         remarks.refuse(
             "engine.config-file-pool",
-            f"engine {engine.name}: {engine.args['config']} has {name}, which could give it the pool without its guard",
-            f"remove {name} from that file: kvtierd overrides it, and writes its own from"
+            f"engine {engine.name}: {engine.args['config']} has keys that begin with {name}., which would replace the"
+            " pool's connector",
+            "remove them from that file: kvtierd writes its own from"
             f" {_SETTING_BY_OPTION.get(name, 'args')} in [[engine]]",
         )
 

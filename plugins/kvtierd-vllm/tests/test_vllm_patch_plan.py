@@ -53,6 +53,13 @@ def test_others_get_nothing_of_it(changes, notes):
     assert (made.env.get("PYTHONPATH"), made.env["VLLM_PLUGINS"]) == (None, "ascend")
 
 
+def test_a_part_with_only_api_servers_has_none_to_miss():
+    args = {"data-parallel-size": 2, "data-parallel-size-local": 0, "data-parallel-address": "10.0.0.1"}
+    made = launch(args, **TWO_NODES)
+
+    assert (made.clients, made.patches) == (0, ())
+
+
 def test_it_changes_neither_the_planned_command_nor_the_keys():
     guarded, plain = launch(), launch(allows_patches=False)
 

@@ -9,6 +9,7 @@ from kvtierd.cli import main
 from kvtierd.node.planning.inputs import plan_for, read_inventory
 from kvtierd.node.planning.option_files import with_option_files
 from kvtierd.plan.engines.config_file import parse_option_file
+from kvtierd.plan.engines.pool_guard import with_pool_behind_guard
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
 
@@ -69,11 +70,16 @@ def test_a_file_that_agrees_with_the_settings_gets_no_note(plan, plugin):
     assert "engine.config-file" not in {note.code for note in agreeing.notes}
 
 
-@pytest.mark.parametrize(
-    "line",
-    ["kv-transfer-config: {kv_connector: AscendStoreConnector}", "kv_transfer_config.kv_role: kv_both"],
-)
-def test_a_file_cannot_bring_the_pool_past_the_guard(plan, line):
+def test_a_connector_in_the_file_is_overridden_also_when_the_guard_does_not_load(plan):
+    made = plan(VLLM, "kv-transfer-config: {kv_connector: AscendStoreConnector}")
+    started = with_pool_behind_guard(made.unit("kvtier-engine-e"), load_plugins().drivers[VLLM])
+
+    assert made.refusals == ()
+    assert [word for word in started.argv if "kv-transfer-config" in word] == ["--kv-transfer-config=None"]
+
+
+def test_dotted_keys_in_the_file_cannot_replace_the_pools_connector(plan):
+    line = "kv_transfer_config.kv_role: kv_both"
     assert [refusal.code for refusal in plan(VLLM, line).refusals] == ["engine.config-file-pool"]
     unguarded = plan(VLLM, line, 'args.l3 = "off"')
     assert "engine.config-file-pool" not in {refusal.code for refusal in unguarded.refusals}

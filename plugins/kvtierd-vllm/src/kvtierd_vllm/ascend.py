@@ -168,7 +168,8 @@ class VllmAscendDriver(VllmServer):
         conf = layerwise_conf_file(context, options) if uses_pool_itself else None
         files = [conf] if conf else []
         env = _build_env(context, form, placement, conf.path if conf else context.local_conf_path)
-        guard = plan_guard(context, options, remarks) if uses_pool_itself else None
+        # A part that has only API servers runs no connector.
+        guard = plan_guard(context, options, remarks) if uses_pool_itself and workers else None
         if guard is not None:
             files += guard_files(context)
             env = with_guard_env(context, env)
@@ -201,6 +202,8 @@ class VllmAscendDriver(VllmServer):
                 remarks,
                 handled={OPTIONS_KEY, L3_KEY, LOAD_GUARD_KEY, KEEP_PATH_KEY, *placement.handled},
             ),
+            # Otherwise a connector in the file of options would count whenever the pool's is taken out.
+            *(("--kv-transfer-config=None",) if guard is not None and "config" in args_by_name else ()),
             *(("--kv-transfer-config", transfer.to_json()) if transfer else ()),
         )
         separates_keys = IDENTITY_MARK in " ".join(argv) or not uses_pool_itself
@@ -222,7 +225,7 @@ class VllmAscendDriver(VllmServer):
             rank_of=identify_whole_engine(args_by_name),
             clients=workers if uses_pool_itself else 0,
             on_failed_load=failed_load_outcome(
-                context, options, uses_pool=uses_pool_itself, is_guarded=guard is not None
+                context, options, uses_pool=uses_pool_itself and workers > 0, is_guarded=guard is not None
             ),
             hazards=hazards,
             cost_of_model_name=describe_cost_of_name(context, options) if uses_pool_itself else "",
