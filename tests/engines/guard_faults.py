@@ -103,13 +103,16 @@ class Subject:
         return contextlib.closing(connection)
 
     def empty_l1(self):
+        self.wait_until_l1_is_free()
+        self.engine.request("POST", "/reset_prefix_cache")
+
+    def wait_until_l1_is_free(self):
         """All blocks must come free. Some versions free them only in a later step, hence the short requests."""
         deadline = time.monotonic() + HANG_SECONDS
         while not self._is_l1_free():
             if time.monotonic() > deadline:
                 raise HangError
             time.sleep(0.05)
-        self.engine.request("POST", "/reset_prefix_cache")
 
     def _is_l1_free(self):
         try:
@@ -227,12 +230,14 @@ def slow_saves(subject, _meet):
 
 
 def lost_save(subject, _meet):
-    """The connector makes up for it with a later chunk, when a sliding window has left those blocks."""
-    seed = uuid.uuid4().hex
-    subject.empty_l1()
-    with subject.hook("lose-save"):
-        subject.ask(prompt(seed, LONG_BLOCKS))
-    subject.audit(seed, LONG_BLOCKS)
+    """The connector makes up for it when a sliding window has left those blocks: in a later chunk, or after a hit in L1."""
+    for hook in ("lose-save", "lose-saves"):
+        seed = uuid.uuid4().hex
+        subject.empty_l1()
+        with subject.hook(hook):
+            subject.ask(prompt(seed, 8))
+            subject.wait_until_l1_is_free()
+        subject.audit(seed, 9)
 
 
 def clients_leave(subject, _meet):

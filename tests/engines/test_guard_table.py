@@ -79,6 +79,7 @@ def test_with_the_guard_no_answer_is_wrong_and_no_engine_hangs(guarded, fault, r
         (
             "0.30",
             {
+                "hybrid-layer": [(faults.lost_save, "wrong")],
                 "hybrid": [
                     (faults.slow_saves, "wrong"),
                     (faults.lost_save, "wrong"),

@@ -4,7 +4,7 @@ The test creates one of these files in ``$LAB_HOOKS``:
 
 - ``METHOD``: the next call of that method renames it to ``paused``, and waits until the test has removed that.
 - ``lose-RANK``: that rank's next load first removes one of its keys from the pool, and replaces the file by ``lost-RANK``.
-- ``lose-save``: the next save finds no room, and the file is removed.
+- ``lose-save``: the next save finds no room, and the file is removed. With ``lose-saves`` none does.
 - ``slow-saves``: each save begins later by the seconds in this file.
 - ``hide-failures``: loads of vllm-ascend report success, for the control that shows the harm.
 - ``fail-transfer``: SGLang's next handover fails, and the file is removed. With ``fail-transfers`` all do, also on vLLM.
@@ -83,6 +83,8 @@ def load(store, method, keys, *arguments, **named):
 def begin_save(method, refusal, keys, *arguments, **named):
     with contextlib.suppress(FileNotFoundError):
         (HOOKS / "lose-save").unlink()
+        return [refusal] * len(keys)
+    if (HOOKS / "lose-saves").exists():
         return [refusal] * len(keys)
     return method(keys, *arguments, **named)
 

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from .hooks import require, wrap
-from .protocol import NULL_BLOCK, Step
+from .owned_blocks import skip_gaps_of_whole_blocks
+from .protocol import Step
 
-OWNED_BLOCKS_ATTRIBUTE: Final = "kvtierd_owned_blocks"  # on a save whose own table names other blocks
 _LIFE_CHECK_SECONDS: Final = 0.1
 
 
@@ -58,28 +58,9 @@ class SaveQueue:
 
     def _handle(self, handle: Any, save: Any) -> Any:
         try:
-            self._is_dropped = not self._limit_to_owned_blocks(save)
+            self._is_dropped = not skip_gaps_of_whole_blocks(save, self.thread)
             return handle(save)
         finally:
             with self._changed:
                 self._steps.popleft()
                 self._changed.notify_all()
-
-    def _limit_to_owned_blocks(self, save: Any) -> bool:
-        """Makes a save skip the blocks that its request has released. Returns false if the connector cannot skip any.
-
-        The connector saves every missing key of a prompt, also from blocks behind a sliding window, which hold other
-        tokens by now.
-        """
-        owned = getattr(save, OWNED_BLOCKS_ATTRIBUTE, None)
-        if owned is None:
-            return True
-        splits_heads = getattr(getattr(self.thread, "worker", None), "tp_mismatch", False)
-        if splits_heads or not hasattr(save, "skip_null_blocks_by_group"):
-            return False
-        skipped = save.skip_null_blocks_by_group or [False] * len(owned)
-        save.block_ids_by_group = owned
-        save.skip_null_blocks_by_group = [
-            skips or NULL_BLOCK in blocks for skips, blocks in zip(skipped, owned, strict=False)
-        ]
-        return True

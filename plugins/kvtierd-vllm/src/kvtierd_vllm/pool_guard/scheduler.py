@@ -11,9 +11,9 @@ from . import memcache, report
 from .held_blocks import HeldBlocks
 from .hooks import find_store, require, require_fields, require_open, wrap
 from .loads import Loads
-from .protocol import NULL_BLOCK, STEP_ATTRIBUTE, Receipt, Step, take_receipts
+from .owned_blocks import mark_gaps
+from .protocol import STEP_ATTRIBUTE, Receipt, Step, take_receipts
 from .restarts import parameters_of
-from .save_queue import OWNED_BLOCKS_ATTRIBUTE
 
 _HALF: Final = "scheduler"
 _MISS: Final = (0, False)
@@ -169,7 +169,7 @@ class SchedulerGuard:
             number=self._step,
             doubtful_steps=self._loads.doubtful_steps,
             has_saves=bool(saves),
-            may_save=self._protect_saves(saves) and self._is_pool_open(),
+            may_save=self._protect_saves(saves, output.num_scheduled_tokens) and self._is_pool_open(),
             awaits_saves=self._held_blocks.take_must_wait(),
         )
         if step.loads_in_forward_pass:
@@ -195,7 +195,7 @@ class SchedulerGuard:
             self._leave_as_misfit(error)
             return set(), []
 
-    def _protect_saves(self, saves: list[Any]) -> bool:
+    def _protect_saves(self, saves: list[Any], new_tokens: dict[str, int]) -> bool:
         """Holds the blocks of these saves, and returns whether all of them may be made.
 
         The workers drop a step's saves where the connector does not see it, so that its own books stay right.
@@ -213,20 +213,16 @@ class SchedulerGuard:
                 is_named = not self._may_get_adapters if request is None else self._is_named_by_keys(request)
                 may_save &= is_named and not self._loads.is_spoilt(save.req_id)
                 if request is not None:
-                    self._hold_blocks(save)
+                    self._hold_blocks(save, request.num_computed_tokens - new_tokens.get(save.req_id, 0))
         except (AttributeError, ValueError) as error:
             self._leave_as_misfit(error)
         return may_save
 
-    def _hold_blocks(self, save: Any) -> None:
-        """Holds what the request owns, and marks the save if its table has any other block."""
+    def _hold_blocks(self, save: Any, earlier_tokens: int) -> None:
         owned_by_group = self._scheduler.kv_cache_manager.get_block_ids(save.req_id)
         for owned in owned_by_group:
             self._held_blocks.begin_saves(self._step, owned)
-        tables = getattr(save, "block_ids_by_group", None) or [save.block_ids]
-        checked = [_keep_owned(table, owned) for table, owned in zip(tables, owned_by_group, strict=True)]
-        if any(NULL_BLOCK in table for table in checked):
-            setattr(save, OWNED_BLOCKS_ATTRIBUTE, checked)
+        mark_gaps(save, owned_by_group, earlier_tokens)
 
     def _leave_as_misfit(self, error: Exception) -> None:
         if not self._has_left_pool:
@@ -262,9 +258,3 @@ class SchedulerGuard:
         if lost_loads:
             report.log.warning("A load from the pool has failed, so %d prompt(s) are computed", lost_loads)
             report.count("failed_loads", lost_loads)
-
-
-def _keep_owned(table: list[int], owned: list[int]) -> list[int]:
-    """Returns a request's table with the null block wherever the request has another block now, or none."""
-    kept = [block if block == own else NULL_BLOCK for block, own in zip(table, owned, strict=False)]
-    return kept + [NULL_BLOCK] * (len(table) - len(kept))

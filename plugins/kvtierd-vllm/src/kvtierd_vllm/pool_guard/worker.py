@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from . import memcache, report
 from .hooks import list_class_names, list_connectors, require, wrap
+from .owned_blocks import mask_gaps, start_behind_gaps
 from .protocol import STEP_ATTRIBUTE, Receipt, Step
 from .save_queue import SaveQueue
 
@@ -17,6 +18,7 @@ _NO_STEP: Final = Step(scheduler="", number=0)
 # These hand KV on only after a request's end. Any other connector may copy a block in the step that computes it.
 _PULL_HANDOVERS: Final = frozenset({"MooncakeConnector", "MooncakePullConnector"})
 _EXIT_CODE: Final = 86
+_MASKS_METHOD: Final = "_compute_reachable_store_masks"  # of a layer-wise connector
 
 
 class _FailedSteps:
@@ -54,6 +56,8 @@ class WorkerGuard:
         self._failed_steps = _FailedSteps(store._vllm_config.parallel_config.world_size)
         others = [each for each in list_connectors(connector) if each is not store]
         self._passes_blocks_on = any(_PULL_HANDOVERS.isdisjoint(list_class_names(each)) for each in others)
+        has_masks = hasattr(store.connector_worker, _MASKS_METHOD)
+        self._saves_layers_unmasked = store.use_layerwise and not has_masks
         self._take_failed_blocks = store.get_block_ids_with_load_errors
         self._step = _NO_STEP
         self._answered_step = 0
@@ -67,6 +71,8 @@ class WorkerGuard:
 
         # vLLM's own recovery garbles synchronous loads and cannot handle hybrid models, so it hears of no failure.
         store.get_block_ids_with_load_errors = set
+        if has_masks:
+            wrap(store.connector_worker, _MASKS_METHOD, mask_gaps)
         if hasattr(store, "handle_preemptions"):
             wrap(store, "handle_preemptions", self._before_blocks_are_cleared)
         wrap(store, "bind_connector_metadata", self._begin_step)
@@ -109,6 +115,12 @@ class WorkerGuard:
         step = _read_step(metadata)
         self._await_saves(step)
         if step is not None and step.number > self._step.number:
+            if (
+                step.has_saves
+                and self._saves_layers_unmasked
+                and not all(map(start_behind_gaps, metadata.requests))
+            ):
+                step = step._replace(may_save=False)
             self._step = step
             if step.has_saves:
                 self._unsaved_steps.append(step.number)
