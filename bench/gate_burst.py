@@ -11,6 +11,7 @@ import statistics
 import time
 
 from bench.report import Row
+from kvtierd.endpoint.gate.list_status import ListStatus, with_label
 from kvtierd.endpoint.gate.outbox import Side
 from kvtierd.endpoint.gate.reuse import ReuseGate
 from kvtierd.memcache import framing
@@ -33,11 +34,11 @@ def _entry(rng: random.Random, rank: int, slot: int) -> bytes:
 
 def _full_gate(rng: random.Random, slots_by_rank: list[int]) -> ReuseGate:
     """Returns a gate whose providers list an entry in each of so many slots. A provider's link is its rank."""
-    gate = ReuseGate(discards=False)
+    gate = ReuseGate()
     gate.on = True
     for rank, slot_count in enumerate(slots_by_rank):
         listed = [_entry(rng, rank, slot) for slot in range(slot_count)]
-        gate.receive(rank, Side.CLIENT, frames.register(1, listed, rank), 0.0)
+        gate.receive(rank, Side.CLIENT, with_label(frames.register(1, listed, rank), ListStatus.GATED), 0.0)
         gate.receive(rank, Side.SERVER, frames.success(Opcode.UNREGISTER, 0), 0.0)
         gate.receive(rank, Side.CLIENT, frames.register(2, rank=rank), 0.0)
         gate.receive(rank, Side.SERVER, frames.success(Opcode.REGISTER, 2), 0.0)

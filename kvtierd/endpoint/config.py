@@ -52,7 +52,6 @@ class EndpointConfig:
     target: AnyTarget | None
     control_socket: Path
     state_file: Path
-    purge_on_unclean: bool = True
     reuse_gate: bool | None = None
     silence_seconds: float = 0.9  # with the tick that notices it, no call blocks longer than 1 s
     hold_seconds: float = 0.08
@@ -133,6 +132,8 @@ def parse_config(value: object) -> EndpointConfig:
     """
     if not isinstance(value, dict):
         raise config_error("the configuration is not a JSON object")
+    # Only endpoints up to 0.6.0 act on this key.
+    value = {key: item for key, item in value.items() if key != "purge_on_unclean"}
     fields = {field.name: field for field in dataclasses.fields(EndpointConfig)}
     for key in value:
         if key not in fields:
@@ -198,7 +199,7 @@ def _parse_option(key: str, item: object) -> object:
         return Path(path)
     if key == "reuse_gate" and item is None:
         return None
-    if key in ("purge_on_unclean", "reuse_gate", "insecure"):
+    if key in ("reuse_gate", "insecure"):
         if not isinstance(item, bool):
             raise config_error(f"{key}: expected true or false, got {item!r}")
         return item

@@ -53,10 +53,7 @@ class EndpointService:
         self.config = config
         self._config_path = config_path
         self.state = EndpointState(
-            config.target,
-            purge_on_unclean=config.purge_on_unclean,
-            quiesce_limit_seconds=config.quiesce_limit_seconds,
-            cluster=config.cluster,
+            config.target, quiesce_limit_seconds=config.quiesce_limit_seconds, cluster=config.cluster
         )
         self.certificates = None if config.tls is None else HopTlsContexts(config.tls)
         self.changed = ChangeSignal()

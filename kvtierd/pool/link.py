@@ -77,13 +77,11 @@ class PoolLink:
         meta = plan.unit(META_ID)
         relay = plan.unit(ENDPOINT_ID) is not None
         expected = ExpectedPool(plan.pool.capacity_bytes, plan.pool.providers, plan.pool.alignment_bytes)
-        purge = settings.pool.purge_on_unclean
         address = plan.meta and (plan.meta.server_meta_url, plan.meta.metrics_url)
         config = (
             address,
             plan.tls,
             relay,
-            purge,
             (meta.argv, meta.user) if meta else None,
             settings.meta.env,
         )
@@ -104,7 +102,7 @@ class PoolLink:
         admin_conf = next(f.path for f in plan.files if f.path.endswith("mmc-local-admin.conf"))
         self.controller = PoolController(
             plan,
-            PoolStateMachine(expected, purge_on_unclean=purge),
+            PoolStateMachine(expected),
             state_file=node.state_dir / "tier.json",
             endpoint=EndpointControl(socket) if relay else None,
             purge_argv=_purge_command(settings, meta),
@@ -215,13 +213,10 @@ class PoolLink:
     def _keys_outlive_endpoint(self) -> bool:
         """Returns whether a new endpoint accepts the providers' lists of keys.
 
-        That is so with the reuse gate or without ``purge_on_unclean``, and is assumed without a plan.
+        That is so with the reuse gate, and is assumed without a plan.
         """
         plan = self._node.plan
-        settings = self._node.settings
-        if plan is None or not settings.pool.purge_on_unclean:
-            return True
-        return why_no_gate(settings, plan.memcache_version) is None
+        return plan is None or why_no_gate(self._node.settings, plan.memcache_version) is None
 
     def notes(self) -> list[str]:
         """Returns status notes on a pause of saves, a drain, outdated key lists and an endpoint of another release."""

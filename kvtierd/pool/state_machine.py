@@ -191,10 +191,9 @@ class PoolStateMachine:
     Call ``step`` with each sample, execute the actions that it returns, and call ``record_purge_end`` after a purge.
     """
 
-    def __init__(self, expected: ExpectedPool, *, purge_on_unclean: bool) -> None:
+    def __init__(self, expected: ExpectedPool) -> None:
         self.expected = expected
         self.view = PoolView()
-        self._purge_on_unclean = purge_on_unclean
         self._instance: str | None = None
         # Role by rank, as last seen with all roles known: the ranks that a recovery waits for.
         self._members: dict[int, str] = {}
@@ -241,7 +240,7 @@ class PoolStateMachine:
         except (KeyError, TypeError, ValueError, AttributeError):
             self._instance = None
             self._members = {}
-            self._purge_due = self._purge_on_unclean
+            self._purge_due = True
             self._phase = "recovering"
         return self
 
@@ -324,8 +323,7 @@ class PoolStateMachine:
     def _begin_recovery(self, sample: PoolInputs, *, unclean: bool) -> None:
         """Enters the phase "recovering" and restarts the wait for survivors.
 
-        With ``unclean`` a purge becomes due, unless ``purge_on_unclean`` is off. The members are forgotten if no client
-        is alive or the pool spans nodes.
+        With ``unclean`` a purge becomes due. The members are forgotten if no client is alive or the pool spans nodes.
         """
         self._phase = "recovering"
         self._waiting_since_seconds = sample.now_seconds
@@ -334,7 +332,7 @@ class PoolStateMachine:
         self._unknown_since_seconds = {}
         if not sample.clients_alive or sample.many_nodes:
             self._members = {}
-        if unclean and self._purge_on_unclean:
+        if unclean:
             self._purge_due = True
 
     def _step_recovering(self, sample: PoolInputs, pool: PoolState) -> tuple[PoolAction, ...]:
@@ -421,7 +419,7 @@ class PoolStateMachine:
             return []
         self._cuts.update(curable)
         self._next_cut_seconds = sample.now_seconds + CUT_PAUSE_SECONDS
-        if sample.passes_outdated_lists and self._purge_on_unclean:
+        if sample.passes_outdated_lists:
             self._phase = "recovering"
             self._waiting_since_seconds = sample.now_seconds
             self._purge_due = True

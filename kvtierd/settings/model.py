@@ -196,8 +196,8 @@ class PoolSettings(Section):
     )
     purge_on_unclean: bool = Field(
         True,
-        description="empty the pool after a crash of the MetaService. If you leave this out, it does so only where the"
-        " reuse gate cannot keep the blocks; if you write true, always",
+        description="if you write true, every crash of the MetaService empties the pool. If you leave this out or write"
+        " false, a crash does so only where the reuse gate cannot keep the blocks",
     )
     reuse_gate: bool = Field(
         True,

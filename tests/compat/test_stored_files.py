@@ -148,7 +148,7 @@ async def test_what_the_policy_has_done_lately(
     ],
 )
 def test_what_is_known_of_the_pool(node: Path, instance: str, recovering: bool) -> None:
-    machine = PoolStateMachine(ExpectedPool(0, 0, 1), purge_on_unclean=True)
+    machine = PoolStateMachine(ExpectedPool(0, 0, 1))
     plan = load_stored_plan(load_settings(node / "kvtierd.toml"), print)
     assert plan is not None
     PoolController(
@@ -342,7 +342,7 @@ def test_the_endpoint_s_epochs_and_clients(
     holder_rank: int,
     engine_ranks: dict[ProcessIdentity, int],
 ) -> None:
-    state = EndpointState(None, purge_on_unclean=True, cluster="lab")
+    state = EndpointState(None, cluster="lab")
     StateSaver(cluster / "endpoint-state.json", state).restore()
     stored = json.loads((cluster / "endpoint-state.json").read_text())
     assert (state.epochs.assigned, state.epochs.seen, state.meta.instance_id) == (1, 1, instance)

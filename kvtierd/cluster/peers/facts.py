@@ -13,6 +13,8 @@ from kvtierd.plan.shares import EngineShare
 # ``EngineKeys.running`` of an engine whose keys do not identify its weights. The value is sent to peers.
 OLD_KEYS = "old"
 DIGEST_MARK = "#"  # begins a shared setting that goes as a digest
+# It may differ between nodes, and is in the digest only because nodes up to 0.6.0 have it in theirs.
+UNSHARED_SETTING = "[pool] purge_on_unclean"
 # The pool's limits, by the names that they have in the table of ``describe_mismatches``.
 CEILINGS = ("world_size", "max_rank_bytes")
 MAX_INCIDENTS = 32
@@ -296,6 +298,8 @@ def describe_mismatches(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool 
     ):
         if name in CEILINGS and not (_has_fixed_ceilings(mine) and _has_fixed_ceilings(theirs)):
             continue
+        if name == "settings_digest" and _differing_settings(mine, theirs) == [UNSHARED_SETTING]:
+            continue
         if mine_is and theirs_is and mine_is != theirs_is:
             by_key = _describe_differing_settings(mine, theirs) if name == "settings_digest" else []
             mismatches += by_key or [f"{name} is {theirs_is} there and {mine_is} here: {matters}"]
@@ -311,13 +315,18 @@ def _has_fixed_ceilings(facts: NodeFacts) -> bool:
     return facts.members_run or not facts.max_rank_bytes
 
 
+def _differing_settings(mine: NodeFacts, theirs: NodeFacts) -> list[str]:
+    """Returns the keys of the shared settings that differ. A key that only one node reports counts as equal."""
+    return [key for key, here in mine.shared_settings.items() if theirs.shared_settings.get(key, here) != here]
+
+
 def _describe_differing_settings(mine: NodeFacts, theirs: NodeFacts) -> list[str]:
-    """Returns a line for each shared setting that differs. A setting that only one node reports is skipped."""
+    """Returns a line for each shared setting that differs and must not."""
     mismatches = []
-    for key, here in mine.shared_settings.items():
-        # A key that the peer does not report counts as equal.
-        there = theirs.shared_settings.get(key, here)
-        if there != here:
+    for key in _differing_settings(mine, theirs):
+        if key != UNSHARED_SETTING:
+            here = mine.shared_settings[key]
+            there = theirs.shared_settings[key]
             values = f"is {there} there and {here} here".replace("null", "not set")
             mismatches.append(
                 f"{key} {'differs' if here.startswith(DIGEST_MARK) else values}: all nodes need the same"

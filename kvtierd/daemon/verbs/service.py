@@ -198,8 +198,7 @@ class NodeVerbs:
         node = self._node
         if node.plan is None or self._is_standby(META_ID):
             return ""
-        is_purged = self._pool.endpoint is None and node.settings.pool.purge_on_unclean
-        why = why_meta_restart_empties(node.plan.memcache_version, is_purged=is_purged)
+        why = why_meta_restart_empties(node.plan.memcache_version, is_purged=self._pool.endpoint is None)
         return f"the pool's cached blocks are lost: {why}" if why else ""
 
     async def _act_and_wait(

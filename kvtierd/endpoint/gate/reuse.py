@@ -50,7 +50,7 @@ class ReuseGate:
         broken_replays: How many have ended early, leaving keys in the MetaService that belong to no provider.
     """
 
-    def __init__(self, *, discards: bool = True, max_claims: int = MAX_CLAIMS) -> None:
+    def __init__(self, *, max_claims: int = MAX_CLAIMS) -> None:
         self.on = False
         self.off_reason = ""
         self.doubt_reason = ""
@@ -58,7 +58,6 @@ class ReuseGate:
         self.outbox = FrameOutbox()
         self.counters = GateCounters()
         self.lost_leases = LostLeases()
-        self._discards = discards
         self._links: collections.defaultdict[Hashable, _GatedLink] = collections.defaultdict(_GatedLink)
         self._providers: dict[int, Provider] = {}  # by rank
         self._grants = GrantQueue(self._providers, self.outbox, self.counters, max_claims)
@@ -265,9 +264,8 @@ class ReuseGate:
             provider.stop_guarding()
 
     def _record_doubt(self, provider: Provider, reason: str) -> None:
-        """Distrusts the provider's list and, unless discarding is off, records why the pool must be purged."""
-        if self._discards:
-            self.doubt_reason = reason
+        """Distrusts the provider's list and records why the pool must be purged."""
+        self.doubt_reason = reason
         # At once, since the doubt would be lost with this endpoint, and the list would bring wrong blocks back.
         provider.distrust_list()
 
@@ -335,12 +333,9 @@ class ReuseGate:
     def _can_trust_list(self, rank: int, status: ListStatus) -> bool:
         """Returns whether the rank's replayed keys may reach the MetaService, whatever has caused the replay.
 
-        Always true with discarding off. Otherwise false for ``OUTDATED``, ``NEW`` or a provider that was distrusted in
-        its absence. A guarding gate trusts ``GATED`` and not ``UNGATED``. All other lists are trusted only at the
-        rank's first replay of a rebuild.
+        False for ``OUTDATED``, ``NEW`` or a provider that was distrusted in its absence. A guarding gate trusts
+        ``GATED`` and not ``UNGATED``. All other lists are trusted only at the rank's first replay of a rebuild.
         """
-        if not self._discards:
-            return True
         was_absent = self._present_ranks is not None and rank not in self._present_ranks
         if was_absent or status in (ListStatus.OUTDATED, ListStatus.NEW):
             return False

@@ -75,12 +75,7 @@ class EndpointState:
     """
 
     def __init__(
-        self,
-        target: AnyTarget | None,
-        *,
-        purge_on_unclean: bool,
-        quiesce_limit_seconds: float = 60.0,
-        cluster: str = "",
+        self, target: AnyTarget | None, *, quiesce_limit_seconds: float = 60.0, cluster: str = ""
     ) -> None:
         self.target = target
         self.configured_target = target
@@ -97,7 +92,7 @@ class EndpointState:
         self.meta = MetaLiveness()
         self.quarantined = False  # the pool may hold wrong blocks, so mode ``serve`` gives misses too
         self.clients = ClientTable()
-        self.gate = ReuseGate(discards=purge_on_unclean)  # only the master's gets frames; not saved
+        self.gate = ReuseGate()  # only the master's gets frames; not saved
         self.quiesced = False
         self.held_until: float | None = None  # see ``commands.hold``; not saved
         self.newcomers_wait_until: float | None = None  # after a planned stop or a cut; not saved
@@ -106,7 +101,6 @@ class EndpointState:
         self.drains: dict[str, float] = {}  # by name, when each ends at the latest; not saved
         self.likely_meta_pid: int | None = None  # spares the search of all processes for a new MetaService
         self.revision = 0
-        self._purge_on_unclean = purge_on_unclean
         self._quiesce_limit_seconds = quiesce_limit_seconds
         self._quiesce_ends_at: float | None = None
         self._interrupts_recovery = (
@@ -243,17 +237,15 @@ class EndpointState:
     def _on_meta_replaced(self, cause: str) -> None:
         """Admits only survivors, begins the gate's rebuild, and orders ``recover`` unless the stop was quiesced.
 
-        The next MetaService may have different metadata. Without ``purge_on_unclean``, ``serve`` is ordered instead.
+        The next MetaService may have different metadata.
         """
         self.admission = Admission.SURVIVORS
         self.gate.begin_rebuild()
         # A death before the quiesce is complete is unplanned: writes may still have been under way.
         if self.ordered_mode is Mode.QUIESCE and self.quiesced:
             self.order_reason = "stopped as planned"
-        elif self._purge_on_unclean:
-            self._order_mode(Mode.RECOVER, f"{cause}, not after a quiesced stop")
         else:
-            self._order_mode(Mode.SERVE, f"{cause}; purge_on_unclean is false")
+            self._order_mode(Mode.RECOVER, f"{cause}, not after a quiesced stop")
         self.revision += 1
 
     # -- commands --------------------------------------------------------------------------------

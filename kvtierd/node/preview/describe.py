@@ -116,8 +116,8 @@ def _compare_with_plan_in_force(
         node.plan,
         plan,
         running,
-        purge_on_unclean=why_crash_purges(settings, plan.memcache_version) is not None,
-        discards_lists=settings.pool.purge_on_unclean and not is_gated,
+        crash_purges=why_crash_purges(settings, plan.memcache_version) is not None,
+        discards_lists=not is_gated,
         follower=node.membership.is_clustered and not node.membership.is_master,
     )
 

@@ -32,7 +32,7 @@ def compare_plans(
     after: NodePlan,
     running: Mapping[str, str],
     *,
-    purge_on_unclean: bool,
+    crash_purges: bool,
     discards_lists: bool = False,
     follower: bool = False,
 ) -> PlanChanges:
@@ -44,7 +44,7 @@ def compare_plans(
         before: The current plan, if there is one.
         after: The new plan.
         running: Unit id -> the digest that its process was started with.
-        purge_on_unclean: An unclean end of the MetaService purges the pool.
+        crash_purges: An unclean end of the MetaService purges the pool.
         discards_lists: The blocks of a provider that reconnects to the same MetaService are dropped.
         follower: The MetaService is on another node.
     """
@@ -66,7 +66,7 @@ def compare_plans(
         blocks = "lost"
         why = f"the other nodes drop the memory of {', '.join(holding)} when this node's endpoint restarts"
     why_emptied = why_meta_restart_empties(
-        current.memcache_version, is_purged=purge_on_unclean and not quiesced
+        current.memcache_version, is_purged=crash_purges and not quiesced
     )
     if blocks != "lost" and META_ID in stale and why_emptied:
         blocks = "lost"

@@ -20,8 +20,9 @@ def why_no_gate(settings: Settings, memcache_version: str) -> str | None:
 def why_crash_purges(settings: Settings, memcache_version: str) -> str | None:
     """Returns why an unclean end of the MetaService purges the pool; ``None`` if this node does not demand that.
 
-    [pool] purge_on_unclean decides if it is written. Otherwise the pool is purged where the reuse gate is off.
+    The pool is purged where the reuse gate is off, and where [pool] purge_on_unclean is written as true.
     """
-    if "purge_on_unclean" not in settings.pool.model_fields_set:
-        return why_no_gate(settings, memcache_version)
-    return "[pool] purge_on_unclean is true" if settings.pool.purge_on_unclean else None
+    is_written = "purge_on_unclean" in settings.pool.model_fields_set
+    if is_written and settings.pool.purge_on_unclean:
+        return "[pool] purge_on_unclean is true"
+    return why_no_gate(settings, memcache_version)

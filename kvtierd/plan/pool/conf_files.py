@@ -198,7 +198,8 @@ class MemcacheConf:
             },
             "control_socket": f"{self.settings.paths.runtime}/endpoint.sock",
             "state_file": f"{self.settings.paths.runtime}/endpoint-state.json",
-            "purge_on_unclean": self.settings.pool.purge_on_unclean,
+            # No endpoint after 0.6.0 reads it. Without it the file would differ from that of every older one that runs.
+            "purge_on_unclean": True,
         }
         if not self.settings.pool.reuse_gate:  # only then, since an endpoint before 0.4.0 refuses the key
             config["reuse_gate"] = False

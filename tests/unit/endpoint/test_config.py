@@ -27,9 +27,13 @@ def test_a_minimal_file_and_its_defaults(tmp_path: Path) -> None:
     assert (config.peers, config.peer_listen, config.tls, config.insecure) == ((), None, None, False)
     assert config.target.config_store == Address("::1", 16000)
     assert str(config.target.config_store) == "[::1]:16000"
-    assert config.purge_on_unclean
     assert config.silence_seconds < 1.0
     assert parse_config(json.loads(json.dumps(config.as_dict()))) == config
+
+
+@pytest.mark.parametrize("value", [True, False])
+def test_a_stored_purge_on_unclean_changes_nothing(value: bool) -> None:
+    assert parse_config(GOOD | {"purge_on_unclean": value}) == parse_config(GOOD)
 
 
 @pytest.mark.parametrize(
@@ -44,7 +48,7 @@ def test_a_minimal_file_and_its_defaults(tmp_path: Path) -> None:
         ({"control_socket": "relative.sock"}, "control_socket"),
         ({"control_socket": "/" + "x" * 120}, "107"),
         ({"state_file": 5}, "state_file"),
-        ({"purge_on_unclean": 1}, "purge_on_unclean"),
+        ({"reuse_gate": 1}, "reuse_gate"),
         ({"silence_seconds": "1s"}, "silence_seconds"),
         ({"silence_seconds": True}, "silence_seconds"),
         ({"max_connections": 1.5}, "max_connections"),

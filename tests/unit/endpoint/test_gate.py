@@ -186,7 +186,7 @@ def test_the_end_of_an_evicted_save_does_not_complete_the_keys_next_save(driver)
 
 @pytest.mark.parametrize("on", [True, False])
 def test_saves_and_reads_from_an_ssd_pause_while_a_copy_from_before_a_break_is_open(on):
-    driver = GateDriver(on=on, discards=False)
+    driver = GateDriver(on=on)
     driver.replay([OLD])
     assert not driver.gate.pauses_saves
     granted_at = driver.now
@@ -321,10 +321,6 @@ def test_a_replay_is_progress_only_when_the_metaservice_has_answered():
     assert driver.gate.counters.replayed_keys == 0
     driver.receive("provider", Side.SERVER, frames.success(Opcode.REGISTER, 1))
     assert driver.gate.counters.replayed_keys == 1
-
-
-def test_nothing_is_discarded_if_the_operator_forbids_purges():
-    assert GateDriver(on=False, discards=False).replay([OLD], ListStatus.OUTDATED) == [OLD]
 
 
 def test_a_provider_that_has_missed_a_purge_brings_no_key_back(driver):

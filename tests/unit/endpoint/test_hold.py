@@ -172,7 +172,7 @@ async def test_a_peer_that_follows_before_the_successor_has_taken_over_is_not_re
 @pytest.mark.usefixtures("virtual_time")
 @pytest.mark.parametrize("held", [False, True])
 async def test_the_old_master_is_checked_later_while_calls_are_held(held):
-    state, dialer = EndpointState(PeerTarget("a"), purge_on_unclean=True), AsyncMock()
+    state, dialer = EndpointState(PeerTarget("a")), AsyncMock()
     state.record_meta_found(0.0)
     if held:
         state.begin_hold(until=math.inf)

@@ -196,7 +196,7 @@ def test_a_drain_waits_for_lookups_and_loads_in_flight(call, drained):
 
 
 def test_drains_overlap_and_each_expires_without_its_daemon():
-    state = EndpointState(None, purge_on_unclean=True)
+    state = EndpointState(None)
     state.begin_drain("first", 10.0, now=0.0)
     state.begin_drain("second", 20.0, now=0.0)
     modes = [(state.expire(now), state.mode) for now in (9.0, 10.0, 20.0)]

@@ -308,7 +308,7 @@ async def test_one_of_a_hundred_hosts_dials_one_link_at_a_time_beside_its_health
 
     async with await asyncio.start_server(accept, "127.0.0.1", 0) as server:
         config = parse_config(large_cluster(tmp_path, 100, server.sockets[0].getsockname()[1]))
-        dialer = Dialer(config, EndpointState(PeerTarget("host-0"), purge_on_unclean=True), None)
+        dialer = Dialer(config, EndpointState(PeerTarget("host-0")), None)
         dials = [
             dialer.open(Port.META, asyncio.Protocol, NEVER_SECONDS, health_check=n == 2) for n in range(3)
         ]

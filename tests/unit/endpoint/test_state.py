@@ -24,8 +24,8 @@ TARGET = DirectTarget(Address("127.0.0.1", 15000), Address("127.0.0.1", 16000))
 ELSEWHERE = DirectTarget(Address("10.0.0.7", 15000), Address("10.0.0.7", 16000))
 
 
-def make(*, purge: bool = True) -> EndpointState:
-    state = EndpointState(TARGET, purge_on_unclean=purge)
+def make() -> EndpointState:
+    state = EndpointState(TARGET)
     state.record_meta_found(100.0)
     return state
 
@@ -43,12 +43,6 @@ def test_a_death_means_recover_and_survivors_first() -> None:
     state.record_meta_found(101.0)
     assert state.ordered_mode is Mode.RECOVER  # only the daemon ends it
     state.serve()
-    assert (state.ordered_mode, state.admission) == (Mode.SERVE, Admission.SURVIVORS)
-
-
-def test_without_purge_on_unclean_a_death_only_closes_the_door() -> None:
-    state = make(purge=False)
-    state.record_meta_gone("refused")
     assert (state.ordered_mode, state.admission) == (Mode.SERVE, Admission.SURVIVORS)
 
 
@@ -78,7 +72,7 @@ def test_a_silent_server_is_not_a_dead_one() -> None:
 
 
 def test_a_server_that_was_never_there_has_not_died() -> None:
-    state = EndpointState(TARGET, purge_on_unclean=True)
+    state = EndpointState(TARGET)
     state.record_meta_gone("refused")
     assert (state.ordered_mode, state.admission, state.meta.deaths) == (Mode.SERVE, Admission.ALL, 0)
 
@@ -133,7 +127,7 @@ def test_a_restarted_endpoint_knows_its_survivors() -> None:
     state.record_join(client)
     state.set_target(ELSEWHERE)
     saved = json.loads(json.dumps(state.as_saved_dict()))
-    again = EndpointState(TARGET, purge_on_unclean=True)
+    again = EndpointState(TARGET)
     again.restore(saved, 1.0, 200.0)
     assert again.target == ELSEWHERE
     assert again.admission is Admission.SURVIVORS  # the restart broke every link
@@ -148,7 +142,7 @@ def test_a_changed_configuration_beats_a_saved_target() -> None:
     state = make()
     state.set_target(ELSEWHERE)
     other = dataclasses.replace(TARGET, meta=Address("127.0.0.1", 15555))
-    again = EndpointState(other, purge_on_unclean=True)
+    again = EndpointState(other)
     again.restore(state.as_saved_dict(), 1.0, 200.0)
     assert again.target == other
 
@@ -161,7 +155,7 @@ def assigned(state: EndpointState, epoch: int, target: AnyTarget | None) -> bool
 
 
 def behind_a_hop(*, instance_id: int = 11) -> EndpointState:
-    state = EndpointState(None, purge_on_unclean=True, cluster="prod")
+    state = EndpointState(None, cluster="prod")
     assert assigned(state, 1, PEER)
     state.record_meta_found(100.0, instance_id=instance_id, connection_generation=1)
     state.serve()
@@ -236,7 +230,7 @@ def test_another_life_behind_the_hop_is_a_death() -> None:
 
 
 def test_a_metaservice_that_was_replaced_while_nobody_looked_has_died() -> None:
-    state = EndpointState(TARGET, purge_on_unclean=True)
+    state = EndpointState(TARGET)
     state.record_meta_found(100.0, process=ProcessIdentity(5, 50), instance_id=1, connection_generation=1)
     state.record_meta_found(101.0, process=ProcessIdentity(5, 50), instance_id=2, connection_generation=2)
     state.record_meta_found(
@@ -249,14 +243,14 @@ def test_a_metaservice_that_was_replaced_while_nobody_looked_has_died() -> None:
 
 
 def test_a_restarted_endpoint_knows_the_life_it_saw_and_begins_an_era() -> None:
-    state = EndpointState(TARGET, purge_on_unclean=True)
+    state = EndpointState(TARGET)
     state.record_meta_found(100.0, process=ProcessIdentity(5, 50), instance_id=1, connection_generation=1)
     saved = json.loads(json.dumps(state.as_saved_dict()))
-    same = EndpointState(TARGET, purge_on_unclean=True)
+    same = EndpointState(TARGET)
     same.restore(saved, 1.0, 200.0)
     same.record_meta_found(201.0, process=ProcessIdentity(5, 50), instance_id=7, connection_generation=7)
     assert (same.meta.instance_id, same.meta.connection_generation, same.meta.deaths) == (1, 7, 0)
-    other = EndpointState(TARGET, purge_on_unclean=True)
+    other = EndpointState(TARGET)
     other.restore(saved, 1.0, 200.0)
     other.record_meta_found(201.0, process=ProcessIdentity(6, 60), instance_id=7, connection_generation=7)
     assert other.meta.instance_id == 7
@@ -269,7 +263,7 @@ def test_a_restarted_endpoint_behind_a_hop() -> None:
     state.record_join(client)
     state.fence(client)
     saved = json.loads(json.dumps(state.as_saved_dict()))
-    again = EndpointState(None, purge_on_unclean=True, cluster="prod")
+    again = EndpointState(None, cluster="prod")
     again.restore(saved, 1.0, 200.0)
     assert (again.target, again.epochs.assigned, again.mode) == (PEER, 1, Mode.SERVE)
     restored = again.clients.get(ProcessIdentity(7, 70))
@@ -282,13 +276,13 @@ def test_a_restarted_endpoint_behind_a_hop() -> None:
 
 def test_epochs_outlive_a_reboot_and_another_configuration() -> None:
     saved = behind_a_hop().as_saved_dict()
-    rebooted = EndpointState(None, purge_on_unclean=True, cluster="prod")
+    rebooted = EndpointState(None, cluster="prod")
     rebooted.restore_epochs(saved)
     assert (rebooted.epochs.assigned, rebooted.epochs.master, rebooted.target) == (1, PEER, None)
-    configured = EndpointState(TARGET, purge_on_unclean=True, cluster="prod")
+    configured = EndpointState(TARGET, cluster="prod")
     configured.restore(saved, 1.0, 200.0)
     assert (configured.epochs.assigned, configured.epochs.master, configured.target) == (1, None, None)
-    elsewhere = EndpointState(TARGET, purge_on_unclean=True, cluster="test")
+    elsewhere = EndpointState(TARGET, cluster="test")
     elsewhere.restore_epochs(saved)
     assert (elsewhere.epochs.assigned, elsewhere.target) == (0, TARGET)
 
@@ -305,7 +299,7 @@ def test_epochs_outlive_a_reboot_and_another_configuration() -> None:
     ],
 )
 def test_a_damaged_state_is_refused_whole(damage: dict[str, object]) -> None:
-    again = EndpointState(TARGET, purge_on_unclean=True)
+    again = EndpointState(TARGET)
     with pytest.raises((KeyError, ValueError, TypeError, IndexError, EndpointError)):
         again.restore(make().as_saved_dict() | damage, 1.0, 200.0)
     assert again.mode is Mode.SERVE
@@ -399,7 +393,7 @@ async def test_a_slow_periodic_save_does_not_replace_the_last_one(tmp_path: Path
 def test_only_a_followers_provider_waits_for_the_store_that_it_has_lost(
     target, is_provider, lost_store_id, waits
 ):
-    state = EndpointState(target, purge_on_unclean=True)
+    state = EndpointState(target)
     state.record_meta_found(100.0, instance_id=7)
     client = ClientProcess(ProcessIdentity(), lost_store_id=lost_store_id)
     client.provider = is_provider
@@ -439,14 +433,14 @@ def test_after_any_transition_the_links_have_been_told_the_mode_that_the_state_c
 
 
 def test_links_to_the_former_master_are_dropped_before_the_mode_releases_their_calls():
-    state = EndpointState(None, purge_on_unclean=False, cluster="prod")
+    state = EndpointState(None, cluster="prod")
     assigned(state, 1, PEER)
     state.quiesce(0.0)
     steps = []
     state.on_new_master = lambda: steps.append("drop")
     state.on_mode_change = lambda _reason: steps.append(state.mode)
     assigned(state, 2, OTHER)
-    assert steps == ["drop", Mode.SERVE]
+    assert steps == ["drop", Mode.RECOVER]
 
 
 def test_a_stopping_endpoint_gives_misses_but_its_successor_serves():

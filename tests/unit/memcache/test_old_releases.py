@@ -60,7 +60,7 @@ async def test_health_capacity_providers_and_metrics_are_read(version):
 async def test_a_killed_metaservice_is_purged_and_then_serves(version):
     with RecordedMeta(version) as meta:
         pool = await MetaClient(meta.url).pool_state()
-    machine = PoolStateMachine(ExpectedPool(POOL_BYTES[version], 1, 2 << 20), purge_on_unclean=True)
+    machine = PoolStateMachine(ExpectedPool(POOL_BYTES[version], 1, 2 << 20))
 
     def step(instance, mode, admission):
         return machine.step(PoolInputs(0.0, instance, True, "", pool, mode, admission))

@@ -29,7 +29,7 @@ def plan(models, *, changed=(), gateway=()):
 
 
 def cost(before, after, *, together=(), elsewhere=(), out=(), down=(), renamed=()):
-    changes = compare_plans(before, after, {u.id: u.digest for u in before.units}, purge_on_unclean=True)
+    changes = compare_plans(before, after, {u.id: u.digest for u in before.units}, crash_purges=True)
     local = (
         [("n1", u, w.model) for u, w in before.gateway.workers.items() if u not in out]
         if before.gateway

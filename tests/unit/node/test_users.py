@@ -334,7 +334,7 @@ async def test_the_pool_is_purged_by_the_interpreter_s_owner(place: Path) -> Non
     urls = dict.fromkeys(MetaAddress.model_fields, "tcp://127.0.0.1:1")
     keeper = PoolController(
         NodePlan(node="n", series="A3", meta=MetaAddress(**urls)),
-        PoolStateMachine(ExpectedPool(0, 0, 1), purge_on_unclean=True),
+        PoolStateMachine(ExpectedPool(0, 0, 1)),
         state_file=place / "tier.json", endpoint=None, purge_argv=(str(python), "purge"), purge_env={"PATH": "/bin"},
         events=EventLog(place),
     )  # fmt: skip

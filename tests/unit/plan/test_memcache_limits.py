@@ -43,7 +43,7 @@ def test_an_a3_gets_pool_holders_only_where_engines_may_bring_no_memory(version,
 def test_apply_knows_which_releases_lose_their_blocks_with_the_metaservice(version, blocks):
     made = planned(version)
     running = {unit.id: "older" if unit.kind == "meta" else unit.digest for unit in made.units}
-    assert compare_plans(made, made, running, purge_on_unclean=True).cached_blocks == blocks
+    assert compare_plans(made, made, running, crash_purges=True).cached_blocks == blocks
 
 
 def test_pool_holders_that_cannot_work_are_refused_with_one_reason():
@@ -77,7 +77,10 @@ def test_1_3_1_is_planned_as_1_3_0():
         ({}, {}, None),
         ({}, {"purge_on_unclean": True}, "purge_on_unclean is true"),
         ({}, {"reuse_gate": False}, "reuse_gate is false"),
-        ({}, {"reuse_gate": False, "purge_on_unclean": False}, None),
+        ({}, {"reuse_gate": False, "purge_on_unclean": False}, "reuse_gate is false"),
+        ({"version": "1.3.1"}, {"purge_on_unclean": False}, "not with 1.3.1"),
+        ({"endpoint": "direct"}, {"purge_on_unclean": False}, "needs the endpoint"),
+        ({}, {"purge_on_unclean": False}, None),
         ({"version": "1.3.1"}, {}, "not with 1.3.1"),
         ({"endpoint": "direct"}, {}, "needs the endpoint"),
     ],

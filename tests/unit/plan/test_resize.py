@@ -21,7 +21,7 @@ def sized(gib, before=None, *, placement="standalone", pool=None, meta=None, **o
 def cost(before, after, running=None):
     assert not after.refusals
     digests = {u.id: u.digest for u in (running or before).units}
-    return compare_plans(before, after, digests, purge_on_unclean=True)
+    return compare_plans(before, after, digests, crash_purges=True)
 
 
 @pytest.mark.parametrize("placement", ["standalone", "engine"])
@@ -171,7 +171,7 @@ def test_a_dram_max_that_the_host_cannot_give_is_refused():
 def test_a_restart_of_the_meta_service_keeps_blocks_only_behind_the_endpoint(endpoint, blocks):
     first = sized(16, meta={"endpoint": endpoint})
     running = {u.id: "older" if u.kind == "meta" else u.digest for u in first.units}
-    assert compare_plans(first, first, running, purge_on_unclean=True).cached_blocks == blocks
+    assert compare_plans(first, first, running, crash_purges=True).cached_blocks == blocks
 
 
 def test_a_change_that_was_taken_back_restarts_nothing():
@@ -184,7 +184,7 @@ def test_a_change_that_was_taken_back_restarts_nothing():
 def test_a_restart_of_a_follower_s_endpoint_costs_its_providers(placement, kind):
     made = sized(16, placement=placement)
     running = {u.id: "older" if u.kind == "endpoint" else u.digest for u in made.units}
-    assert compare_plans(made, made, running, purge_on_unclean=True).cached_blocks == "kept"
-    changes = compare_plans(made, made, running, purge_on_unclean=True, follower=True)
+    assert compare_plans(made, made, running, crash_purges=True).cached_blocks == "kept"
+    changes = compare_plans(made, made, running, crash_purges=True, follower=True)
     assert changes.cached_blocks == "lost"
     assert [made.unit(unit).kind for unit in changes.stale_units] == ["endpoint", kind]

@@ -336,9 +336,9 @@ def test_a_restart_that_counted_on_the_stop_of_a_flushed_engine_still_happens(la
 
 
 def test_a_quarantine_outlasts_a_recovery_and_the_endpoint():
-    first = EndpointState(None, purge_on_unclean=True)
+    first = EndpointState(None)
     first.set_quarantine(on=True)
-    second = EndpointState(None, purge_on_unclean=True)
+    second = EndpointState(None)
     second.restore(first.as_saved_dict(), 0.0, 0.0)
     second.recover()
     second.serve()

@@ -30,7 +30,7 @@ ADDRESS = MetaAddress(
 def keeper(tmp_path, *argv, endpoint=None):
     return PoolController(
         NodePlan(node="n", series="A3", meta=ADDRESS),
-        PoolStateMachine(ExpectedPool(0, 0, 1), purge_on_unclean=True),
+        PoolStateMachine(ExpectedPool(0, 0, 1)),
         state_file=tmp_path / "tier.json",
         endpoint=endpoint,
         purge_argv=argv,
@@ -64,7 +64,7 @@ def purging_keeper(tmp_path, endpoint, phase="serving"):
     [
         ({"reuse_gate": False}, "serving", True),
         ({"reuse_gate": False}, "recovering", False),
-        ({"reuse_gate": False, "purge_on_unclean": False}, "serving", False),
+        ({"reuse_gate": False, "purge_on_unclean": False}, "serving", True),
         ({}, "serving", False),
     ],
 )

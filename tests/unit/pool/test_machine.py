@@ -42,8 +42,8 @@ def pool(roles=None, total=GIB):
 class Story:
     """Drives a machine through looks; time goes on by half a second a sample."""
 
-    def __init__(self, **options):
-        self.machine = m.PoolStateMachine(EXPECTED, **{"purge_on_unclean": True, **options})
+    def __init__(self):
+        self.machine = m.PoolStateMachine(EXPECTED)
         self.now = 100.0
         self.seen = m.PoolInputs(
             now_seconds=self.now, instance="run-1", meta_up=True, meta_problem="", pool=pool(),
@@ -197,13 +197,6 @@ def test_the_quiesce_of_a_killed_daemon_is_ended_even_if_it_takes_effect_late():
     story = Story()
     story.sample(has_quiesced=False)
     assert story.sample(endpoint_mode="quiesce") == ("serve",)
-
-
-def test_purge_on_unclean_can_be_switched_off():
-    story = Story(purge_on_unclean=False)
-    story.sample()
-    story.sample(instance=None, pool=None, endpoint_admission="survivors")
-    assert story.sample(instance="run-2", pool=pool()) == ("admit-all",)
 
 
 def test_an_endpoint_that_serves_while_a_purge_is_due_is_told_to_recover():
@@ -395,7 +388,7 @@ def test_with_many_nodes_a_lost_host_s_rank_is_not_waited_for_and_costs_nobody_a
 
 
 def test_what_comes_from_another_master_without_an_endpoint_to_tell_of_it_is_purged():
-    machine = m.PoolStateMachine(EXPECTED, purge_on_unclean=True)
+    machine = m.PoolStateMachine(EXPECTED)
     inherited = m.PoolInputs(
         now_seconds=0.0, instance="run-1", meta_up=True, meta_problem="", pool=pool(), endpoint_mode=None,
         endpoint_admission=None, many_nodes=True, inherited=True, survivors_missing=1, survivors_seconds=30.0,
@@ -412,7 +405,7 @@ def test_what_comes_from_another_master_without_an_endpoint_to_tell_of_it_is_pur
 
 
 def test_a_clean_end_of_long_ago_says_nothing_of_the_masters_since():
-    machine = m.PoolStateMachine(EXPECTED, purge_on_unclean=True)
+    machine = m.PoolStateMachine(EXPECTED)
     mine = m.PoolInputs(
         now_seconds=0.0, instance="run-1", meta_up=True, meta_problem="", pool=pool(), endpoint_mode=None,
         endpoint_admission=None,
@@ -454,15 +447,14 @@ def test_a_pool_in_doubt_is_purged_without_a_crash():
     assert story.machine.view.reasons == (InOrder("purged", "an overlap"),)
 
 
-@pytest.mark.parametrize("purge_on_unclean", [True, False])
-def test_a_doubt_outlasts_a_failed_purge_a_new_daemon_and_an_endpoint_that_has_forgotten_it(purge_on_unclean):
-    story = Story(purge_on_unclean=purge_on_unclean)
+def test_a_doubt_outlasts_a_failed_purge_a_new_daemon_and_an_endpoint_that_has_forgotten_it():
+    story = Story()
     story.sample(why_purge=None)
     assert story.sample(doubt="a late save") == ("recover", "purge")
     story.machine.record_purge_end(ok=False, now_seconds=story.now)
     assert story.sample(after=m.PURGE_PAUSE_SECONDS, doubt="") == ("purge",)
 
-    again = Story(purge_on_unclean=purge_on_unclean)
+    again = Story()
     again.machine.restore(story.machine.dump_state())
     assert again.sample(why_purge=None) == ("recover", "purge")
     again.machine.record_purge_end(ok=True, now_seconds=again.now)
