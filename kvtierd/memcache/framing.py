@@ -443,6 +443,14 @@ def brings_memory(raw: bytes) -> bool:
     return registration is None or bool(registration.media)
 
 
+def announces_ssds(raw: bytes) -> bool:
+    """Returns whether a REGISTER request is the last one of a provider with SSDs; false for an unknown layout."""
+    registration = parse_registration(raw)
+    if registration is None or registration.entry_count:
+        return False
+    return raw.startswith(b"\1", registration.entries_at)  # the flag follows the entries
+
+
 def ends_registration(raw: bytes) -> bool:
     """Returns whether a REGISTER request is the client's last; true for an unknown layout, so that nothing waits."""
     registration = parse_registration(raw)

@@ -195,6 +195,11 @@ class PoolController:
         unmount skips the remaining actions.
         """
         for action in self._machine.step(sample):
+            # An operator's purge clears a doubt that arose meanwhile, perhaps before any sample has shown it. The pool
+            # must stay closed until the keys are gone. A later sample finds it still recovering, and opens it.
+            is_closed_for_purge = self._purge_lock.locked() and sample.endpoint_mode == "recover"
+            if action == PoolAction.SERVE and is_closed_for_purge:
+                continue
             has_succeeded = await self._execute_action(action, sample)
             if action == PoolAction.UNMOUNT and not has_succeeded:
                 break
@@ -279,8 +284,8 @@ class PoolController:
     async def purge(self, *, keys_can_return: bool = True) -> float:
         """Empties the pool, and returns the seconds that the removal took.
 
-        Only a serving pool with an endpoint first waits for loads, saves and writes to SSDs. Its endpoint serves again
-        afterwards, unless another action needs it closed.
+        With an endpoint, a pool that is serving, or is in doubt and has SSDs, first waits for loads, saves and writes to
+        SSDs. The endpoint of a serving pool serves again afterwards, unless another action needs it closed.
 
         ``keys_can_return``: an endpoint that misses the purge would let providers replay their keys, so it must answer.
 
@@ -289,6 +294,9 @@ class PoolController:
         """
         async with self._purge_lock:
             if self._endpoint is None or self.view.phase != "serving":
+                # Unlike a crash, a doubt leaves the MetaService running, with saves that are open or go on to SSDs.
+                if self.doubt and await self._has_ssds():
+                    await self._wait_for_ssds(quiet=await self.quiesce())
                 # During a recovery every endpoint takes replays, with or without the reuse gate.
                 return await self._remove_all_keys(keys_can_return=True)
             was_serving = await _fetch_endpoint_mode(self._endpoint) == "serve"
@@ -306,6 +314,13 @@ class PoolController:
                 only_by_us = was_serving and self._quiesces_begun == our_quiesce_number
                 if is_quiesced and only_by_us and self.view.phase == "serving":
                     await self._endpoint.serve()
+
+    async def _has_ssds(self) -> bool:
+        """Returns whether the endpoint has seen a provider with SSDs. Raises ``KvtierError`` if it does not answer."""
+        if self._endpoint is None:
+            return False
+        status = await self._endpoint.status()
+        return bool(status.get("gate", {}).get("has_seen_ssds"))
 
     async def _wait_for_ssds(self, *, quiet: bool) -> None:
         """Waits for writes to SSDs to end. Raises ``MemcacheError`` if a block may still be on its way on any node.
@@ -465,7 +480,7 @@ class PoolController:
             self._events.add("error", "tier.purge-failed", str(error))
         else:
             self._machine.record_purge_end(ok=True, now_seconds=monotonic_seconds())
-            occasion = "of possibly wrong blocks" if doubt else "after an unclean end of the MetaService"
+            occasion = "at the endpoint's demand" if doubt else "after an unclean end of the MetaService"
             self._events.add(
                 "warning" if doubt else "info",
                 "tier.purged",

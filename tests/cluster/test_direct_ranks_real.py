@@ -63,7 +63,7 @@ class Network:
     def __init__(self, tier: RealTier, folder: Path) -> None:
         self._tier, direct = tier, (tier.client_meta_port, tier.client_store_port)
         tier.meta_port, tier.store_port = direct
-        self._relay = Endpoint(tier, folder, tuple(free_ports(2)), purge_on_unclean=False, reuse_gate=False)
+        self._relay = Endpoint(tier, folder, tuple(free_ports(2)), reuse_gate=False)
         self.client = tier.client()
         self.rank = self.client.rank()
         tier.client_meta_port, tier.client_store_port = direct

@@ -13,7 +13,8 @@ import pytest
 
 from tests.support import full_pool
 from tests.support.cluster_lab import STATIC, Cluster
-from tests.support.full_pool import WITHOUT_PROTECTION, ReadBack, client_of, pool_node
+from tests.support.full_pool import ReadBack, client_of, pool_node
+from tests.support.mutated_nodes import mutate_nodes
 from tests.support.netns_lab import NetLab, why_not
 from tests.support.rounds import read_rounds
 
@@ -28,6 +29,14 @@ MAX_CONTROL_ROUNDS = 40  # harm that shows in one round of 5 is missed in one ru
 ROUNDS_OF_A_NODE = 5  # the pause before a unit's next start doubles with each crash
 NODE_BYTES = 32 << 20
 NO_GROWTH = {"policy": {"grow_holders": 0}}
+WITHOUT_PURGE = """
+from kvtierd.pool.monitor import PoolMonitor
+PoolMonitor._why_crash_purges = lambda self: None
+"""
+WITHOUT_DISCARDS = """
+from kvtierd.endpoint.gate.reuse import ReuseGate
+ReuseGate._can_trust_list = lambda self, rank, status: True
+"""
 
 pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(3600)]
 needs_namespaces = pytest.mark.skipif(why_not() is not None, reason=why_not() or "")
@@ -122,8 +131,9 @@ def test_the_pool_keeps_its_blocks_and_none_is_wrong(run_rounds, lab, fault):
 
 @pytest.mark.search
 @pytest.mark.parametrize(("lab", "fault"), FAULTS_WITH_CONTROL)
-def test_control_a_key_has_wrong_bytes_without_gate_and_purge(run_rounds, lab, fault):
-    wrong, _ = run_rounds(lab(fault, WITHOUT_PROTECTION), MAX_CONTROL_ROUNDS)
+def test_control_a_key_has_wrong_bytes_without_gate_and_purge(run_rounds, monkeypatch, tmp_path, lab, fault):
+    mutate_nodes(monkeypatch, tmp_path, in_daemon=WITHOUT_PURGE, in_endpoint=WITHOUT_DISCARDS)
+    wrong, _ = run_rounds(lab(fault, {"pool": {"reuse_gate": False}}), MAX_CONTROL_ROUNDS)
     assert wrong > 0
 
 

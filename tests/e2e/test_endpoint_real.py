@@ -59,7 +59,7 @@ def check_load(
 def test_kill_and_restart_blocks_nobody(
     real_tier: RealTier, endpoint: Callable[..., Endpoint], attempt: int
 ) -> None:
-    front = endpoint(purge_on_unclean=False)
+    front = endpoint()
     meta, full, _, lookups = start_all(real_tier, front)
     time.sleep(1.0)
     roles = real_tier.ask(MetaClient.cluster_status).roles()
@@ -68,6 +68,7 @@ def test_kill_and_restart_blocks_nobody(
     real_tier.start_meta()
     healthy = time.monotonic()
     front.await_back(3)
+    front.do("serve")  # as kvtierd does, since the gate is on
     wait_until(lambda: lookups.hits_at > healthy, what="the tier hits again", limit_seconds=4.0)
     await_roles(real_tier, front, roles)
     print(f"\nall back, in their roles, {time.monotonic() - healthy:.3f} s after /health")
@@ -166,7 +167,7 @@ def test_a_planned_stop_is_quiet(real_tier: RealTier, endpoint: Callable[..., En
 
 
 def test_an_early_joiner_waits_and_joins(real_tier: RealTier, endpoint: Callable[..., Endpoint]) -> None:
-    front = endpoint(purge_on_unclean=False)
+    front = endpoint()
     meta = real_tier.start_meta()
     real_tier.start_pool()
     full = real_tier.client()
@@ -183,6 +184,7 @@ def test_an_early_joiner_waits_and_joins(real_tier: RealTier, endpoint: Callable
     front.await_back(2)
     await_roles(real_tier, front, roles)
     assert not joining.done()
+    front.do("serve")
     front.do("admit", "all")
     assert joining.result(5)["result"] == 0
     assert joiner.rank() not in ranks

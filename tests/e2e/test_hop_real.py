@@ -149,7 +149,7 @@ def test_a_client_on_another_node_joins_writes_and_reads(make: Make, netns: bool
 
 @pytest.mark.parametrize("attempt", ATTEMPTS)
 def test_the_metaservice_is_killed(make: Make, attempt: int) -> None:
-    cluster = make(2, purge_on_unclean=False)
+    cluster = make(2)
     cluster.a.start_pool()
     cluster.b.start_pool(device=1)
     far, near = Load(cluster.b), Load(cluster.a)
@@ -160,6 +160,8 @@ def test_the_metaservice_is_killed(make: Make, attempt: int) -> None:
     healthy = time.monotonic()
     for node in cluster.nodes:
         node.await_back(3)
+    for node in cluster.nodes:
+        node.do("serve")  # as kvtierd does, since the gate is on
     for load in (far, near):
         load.hits_after(healthy)
     wait_until(lambda: cluster.a.roles() == roles, what="everybody has its role")

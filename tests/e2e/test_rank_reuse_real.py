@@ -27,7 +27,7 @@ def test_old_and_new_clients_share_the_new_holders_memory(
     real_tier: RealTier, tmp_path: Path, together: bool
 ) -> None:
     tier = real_tier
-    with contextlib.closing(Endpoint(tier, tmp_path, tuple(free_ports(2)), purge_on_unclean=False)) as front:
+    with contextlib.closing(Endpoint(tier, tmp_path, tuple(free_ports(2)))) as front:
         meta, holder, survivor = tier.start_meta(), tier.start_pool(), tier.client()
         roles = tier.ask(MetaClient.cluster_status).roles()
         meta.kill()
@@ -41,6 +41,7 @@ def test_old_and_new_clients_share_the_new_holders_memory(
         front.await_back(1, 30)
         await_roles(tier, front, {survivor.rank(): "proxy"})
         wait_until(lambda: not tier.ask(MetaClient.pool_state).segments, 30, "the old memory has left")
+        front.do("serve")
         front.do("admit", "all")
         tier.start_pool()
         assert tier.ask(MetaClient.cluster_status).roles() == roles, "the rank was not reused"
@@ -68,6 +69,7 @@ def test_a_provider_that_closes_and_joins_again_has_new_memory(
             front.launch()
             front.await_back(1, 30)
         await_roles(tier, front, {survivor.rank(): "proxy"})
+        front.do("serve")
         front.do("admit", "all")
         assert provider.init() == 0
         assert tier.ask(MetaClient.cluster_status).roles() == roles, "the rank was not reused"
@@ -107,6 +109,7 @@ def test_a_client_that_is_slow_to_unmap_a_holder_saves_nothing_into_its_old_memo
         tier.start_meta()
         front.await_back(2, 30)
         await_roles(tier, front, roles)
+        front.do("serve")
         front.do("admit", "all")
         wait_until(lambda: slow.save_many(["back"], size=SIZE) == [0], what="the client has caught up")
 
@@ -134,9 +137,7 @@ def start_endpoint(
 ) -> contextlib.closing[Endpoint]:
     """The clients that start from now on use it. Several share the MetaService, so none can have the gate."""
     folder.mkdir()
-    return contextlib.closing(
-        kind(tier, folder, tuple(free_ports(2)), purge_on_unclean=False, reuse_gate=False)
-    )
+    return contextlib.closing(kind(tier, folder, tuple(free_ports(2)), reuse_gate=False))
 
 
 def check_shared_memory(survivor: RawClient, newcomer: RawClient) -> None:
@@ -247,6 +248,7 @@ def test_no_provider_joins_while_clients_go_on_without_the_store(real_tier: Real
         holder.kill()
         tier.start_meta()
         wait_until(lambda: front.status()["backend"]["reachable"], what="the MetaService is back")
+        front.do("serve")
         front.do("serve")
         front.do("admit", "all")
         assert provider.init() == 0

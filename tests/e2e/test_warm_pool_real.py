@@ -76,16 +76,20 @@ def test_a_purge_without_the_endpoint_lasts_or_is_refused(reuse_gate):
 
 @pytest.mark.cluster
 @pytest.mark.parametrize(
-    ("key", "value"),
-    [pytest.param("reuse_gate", False, marks=pytest.mark.release), ("purge_on_unclean", True)],
+    ("settings", "why"),
+    [
+        ({"reuse_gate": False, "purge_on_unclean": False}, "reuse_gate is false"),
+        ({"purge_on_unclean": True}, "purge_on_unclean is true"),
+    ],
+    ids=["without-gate", "on-request"],
 )
-def test_where_a_crash_purges_no_key_outlives_it_and_the_event_says_why(key, value):
-    with pool_node({"pool": {"dram": "256MiB", key: value}}) as node, client_of(node) as client:
+def test_where_a_crash_purges_no_key_outlives_it_and_the_event_says_why(settings, why):
+    with pool_node({"pool": {"dram": "256MiB", **settings}}) as node, client_of(node) as client:
         client.fill(prefix="many", count=55_000, size=4096)  # a replay of several requests
         after = full_pool.suffer(node, client, full_pool.kill_metaservice)
         assert (after.readable, after.wrong) == (1, 0)  # that of ``wait_until_usable``
         (purge,) = [event for event in node.client.events() if event.kind == "tier.purged"]
-        assert f"{key} is {str(value).lower()}" in purge.message
+        assert why in purge.message
 
 
 @pytest.mark.cluster

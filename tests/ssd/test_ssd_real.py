@@ -21,7 +21,10 @@ from kvtierd.emulator.build import ensure_driver
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.node.planning.inputs import emulator_cache_directory
 from kvtierd.quantities import GIB, MIB
+from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.demo_node import ask, endpoint_status, kvtierctl, units
+from tests.support.full_pool import client_of, event_kinds
+from tests.support.mutated_nodes import mutate_nodes
 from tests.support.nodes import RealNode
 from tests.support.private_dev import private_dev, run
 from tests.support.real_tier import RealTier
@@ -33,6 +36,41 @@ VALUE_BYTES = 256 * 1024
 VALUES = 2 * DRAM_BYTES // VALUE_BYTES
 MAX_REFUSED_SECONDS = 15  # MemCache evicts nothing that is leased, and a lease lasts 10 s
 PROMPTS = [f"document {i} " + " ".join(f"w{i}x{k}" for k in range(50)) for i in range(3)]
+
+CLEARINGS = 8
+MAX_CONTROL_CLEARINGS = 30  # harm that shows in one of 4 is missed in one run of 5,600
+OVERLOOKS_SSDS = """
+from kvtierd.memcache import framing
+framing.announces_ssds = lambda raw: False
+"""
+
+
+def store(client, key, version):
+    """Repeats the put if need be: MemCache refuses a writer that outruns its eviction."""
+    put = functools.partial(client.put, key, size=VALUE_BYTES, version=version)
+    began = time.monotonic()
+    if result := put():
+        wait_until(lambda: put() == 0, what=f"the pool takes {key}", limit_seconds=MAX_REFUSED_SECONDS)
+        print(f"{key} was refused with {result} for {time.monotonic() - began:.2f} s")
+
+
+def count_old_values_after_clearing(client, number):
+    """Clears the pool while blocks are on their way to a disk, saves their keys anew, and reads those from the disk."""
+    keys = [f"cleared-{number}-{i}" for i in range(VALUES // 4)]
+    wait_until(lambda: not any(client.put_many(keys, size=VALUE_BYTES)), what="the pool takes the keys")
+    time.sleep(0.2 * (number % CLEARINGS) / CLEARINGS)  # the MetaService begins writes to disks every 0.2 s
+    assert client.remove_all() == 0
+    assert not any(client.exist_many(keys))
+    wait_until(lambda: client.put(f"open-{number}", size=4096) == 0, what="the pool opens again")
+    assert not any(client.exist_many(keys))
+
+    for key in keys:
+        store(client, key, version=1)
+    for i in range(VALUES * 3 // 4):
+        store(client, f"evicting-{number}-{i}", version=0)
+    found = Counter(client.get_into(key, size=VALUE_BYTES, version=1) for key in keys)
+    assert found["ok"], found
+    return found["wrong"]
 
 
 class SsdNode:
@@ -67,12 +105,7 @@ class SsdNode:
         return found["ok"] / count
 
     def store(self, key, version):
-        """Repeats the put if need be: MemCache refuses a writer that outruns its eviction."""
-        put = functools.partial(self.client.put, key, size=VALUE_BYTES, version=version)
-        began = time.monotonic()
-        if result := put():
-            wait_until(lambda: put() == 0, what=f"the pool takes {key}", limit_seconds=MAX_REFUSED_SECONDS)
-            print(f"{key} was refused with {result} for {time.monotonic() - began:.2f} s")
+        store(self.client, key, version)
 
     def hit_rate(self, prefix, version=0):
         """Of the second pass over twice the DRAM. As in an engine, a miss is written again.
@@ -266,6 +299,10 @@ class TestOneDisk:
         assert ssd.read("busy", count, version=1) >= 0.8
         record_property("purge during writes", f"0 of {count} old values")
 
+    def test_a_clients_clearing_leaves_no_old_value(self, ssd, record_property):
+        assert not any(count_old_values_after_clearing(ssd.client, number) for number in range(CLEARINGS))
+        record_property("a client clears the pool during writes", f"no old value in {CLEARINGS} rounds")
+
     def test_values_outlive_a_killed_meta_service_and_can_still_be_purged(self, ssd, record_property):
         ssd.write("killed")
         with ssd.replaced("meta-main") as pid:
@@ -361,6 +398,29 @@ class TestTwoHolders:
         rate = ssd.hit_rate("two")
         record_property("working set of 2 x DRAM, two holders and disks", f"{rate:.1%} hits")
         assert rate >= 0.8
+
+
+def test_control_old_values_return_if_a_clients_clearing_reaches_the_metaservice(tmp_path, monkeypatch):
+    mutate_nodes(monkeypatch, tmp_path, in_endpoint=OVERLOOKS_SSDS)
+    with contextlib.ExitStack() as stack:
+        client = SsdNode(stack, tmp_path, holders=1).client
+        assert any(count_old_values_after_clearing(client, number) for number in range(MAX_CONTROL_CLEARINGS))
+
+
+@pytest.mark.parametrize("reuse_gate", [True, False])
+def test_a_followers_client_clears_the_pool_and_leaves_no_old_value(tmp_path, reuse_gate):
+    """Only the follower has a disk, so the master knows of it only from the holder's registration."""
+    with private_dev(tmp_path) as dev:
+        disk = dev.attach(GIB)
+        lab = Cluster(2, STATIC, {"engine": None, "pool": {"dram": "8MiB", "reuse_gate": reuse_gate}})
+        lab["b"].configure({"pool": {"dram": "64MiB", "ssd": [disk], "ssd_memory": "5GiB"}})
+        lab.configure({"pool": {"evict_high": 70, "evict_low": 60}, "policy": {"grow_holders": 0}})
+        kvtierctl(lab["b"], "ssd", "prepare", disk, "--yes")
+        with lab:
+            assert lab.wait_well(180) == "a"
+            with client_of(lab["b"]) as client:
+                assert not any(count_old_values_after_clearing(client, number) for number in range(CLEARINGS))
+            assert event_kinds(lab["a"]).count("tier.purged") == CLEARINGS
 
 
 def test_the_manuals_keys_work_where_the_engine_holds_the_pool(tmp_path):

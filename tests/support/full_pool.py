@@ -21,7 +21,6 @@ from tests.support.waiting import wait_until
 SIZES = [4096, 8192, 12288]  # so that a new block can overlap several old ones
 PROMPT_BYTES = 16 * 8192  # in the mean
 LARGE_BYTES = 65536
-WITHOUT_PROTECTION = {"pool": {"reuse_gate": False, "purge_on_unclean": False}}
 
 
 def pool_node(*settings):

@@ -29,10 +29,14 @@ def _one(kind, value):
     return struct.pack(f"<Q{kind}", 1, value)
 
 
-def register(sequence, entries=(), rank=0):
+def register(sequence, entries=(), rank=0, *, ssds=False):
     head = struct.pack("<I", rank) + _string(b"") + _one("H", DRAM) + _one("Q", 0) + _one("Q", 1 << 30)
     listed = [_string(key_of(each)) + each[:BLOB_BYTES] for each in entries]
-    return _frame(Opcode.REGISTER, sequence, head, struct.pack("<Q", len(listed)), *listed, b"\0")
+    return _frame(Opcode.REGISTER, sequence, head, struct.pack("<Q", len(listed)), *listed, bytes([ssds]))
+
+
+def remove_all(sequence):
+    return _frame(Opcode.REMOVE_ALL, sequence)
 
 
 def success(opcode, sequence, results=0):

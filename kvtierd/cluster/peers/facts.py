@@ -317,7 +317,9 @@ def _has_fixed_ceilings(facts: NodeFacts) -> bool:
 
 def _differing_settings(mine: NodeFacts, theirs: NodeFacts) -> list[str]:
     """Returns the keys of the shared settings that differ. A key that only one node reports counts as equal."""
-    return [key for key, here in mine.shared_settings.items() if theirs.shared_settings.get(key, here) != here]
+    return [
+        key for key, here in mine.shared_settings.items() if theirs.shared_settings.get(key, here) != here
+    ]
 
 
 def _describe_differing_settings(mine: NodeFacts, theirs: NodeFacts) -> list[str]:

@@ -52,6 +52,7 @@ def build_status(service: EndpointService) -> dict[str, Any]:
       for how much longer at most saves get misses; in ``gate``, ``off_reason``, ``doubt_reason``, ``outdated_lists``, and
       ``ranks``: those whose providers have a link; ``awaiting_store``: this node's providers that have dialled the config
       store and have no answer yet.
+    - After 0.6.0: in ``gate``, ``has_seen_ssds``.
     """
     state = service.state
     # This changes the state on purpose: the daemon must not wait for survivors that have ended.

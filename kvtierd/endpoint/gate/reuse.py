@@ -6,6 +6,8 @@ Whether on or off, it does this for every replay of a list:
   (``_can_trust_list``).
 - It pauses the grants of that memory while copies from before may use it (see ``lost_leases``).
 
+A client's REMOVE_ALL on a pool with SSDs becomes a demand for a purge, whether the gate is on or off.
+
 While it is *on*, it also keeps the lists true, so that they can be trusted after any fault:
 
 1. A grant of memory is held until the entries in that memory are removed (see ``grants``).
@@ -47,6 +49,7 @@ class ReuseGate:
         on: Whether new links bring it the frames of saves. Change it only while no link is open.
         off_reason: Why it has stopped keeping the lists true although it was on; empty if it has not.
         doubt_reason: Why the pool may have wrong blocks, and must be purged; empty if there is no doubt.
+        has_seen_ssds: A provider has announced SSDs. It stays true, since that provider may only be reconnecting.
         broken_replays: How many have ended early, leaving keys in the MetaService that belong to no provider.
     """
 
@@ -54,6 +57,7 @@ class ReuseGate:
         self.on = False
         self.off_reason = ""
         self.doubt_reason = ""
+        self.has_seen_ssds = False
         self.broken_replays = 0
         self.outbox = FrameOutbox()
         self.counters = GateCounters()
@@ -153,6 +157,7 @@ class ReuseGate:
             "off_reason": self.off_reason,
             "in_doubt": self.in_doubt,
             "doubt_reason": self.doubt_reason,
+            "has_seen_ssds": self.has_seen_ssds,
             "keys": self._grants.claim_count,
             "ranks": sorted(self._providers),
             "replaying": sum(not provider.is_registered for provider in providers),
@@ -188,8 +193,7 @@ class ReuseGate:
         """Records a client's frame, and forwards ends of saves, registrations and awaited answers to REPLICATE.
 
         A provider's answer to a change or a notice releases the grants that waited for that answer; after a change, the
-        next one is sent. REMOVE_ALL purges the lists. Saves and answers to copies are only recorded, since the tap has
-        forwarded them.
+        next one is sent. Saves and answers to copies are only recorded, since the tap has forwarded them.
         """
         gated_link = self._links[link]
         provider = gated_link.provider
@@ -213,7 +217,20 @@ class ReuseGate:
         elif frame.opcode == Opcode.REGISTER:
             self._handle_register(link, frame, now)
         elif frame.opcode == Opcode.REMOVE_ALL:
+            self._handle_remove_all(link, frame, now)
+
+    def _handle_remove_all(self, link: Hashable, request: Frame, now: float) -> None:
+        """Passes a client's request to clear the pool on. With SSDs, demands a purge instead and reports success."""
+        if self.on or self.has_seen_ssds:
             self.purge(now)
+        if not self.has_seen_ssds:
+            self.outbox.queue_for_server(link, request.raw)
+            return
+        # The MetaService must not get it. It would forget a block that is on its way to an SSD, where no purge finds
+        # that block any more. The doubt closes the pool before the answer leaves.
+        self.doubt_reason = "a pool client has asked to clear the pool, which has SSDs"
+        success = framing.error_answer(request.opcode, request.sequence, 0, framing.RESULT_OK)
+        self.outbox.queue_for_client(link, success)
 
     def _handle_server_frame(self, link: Hashable, frame: Frame, now: float) -> None:
         """Passes a frame of the MetaService to the client: a grant when safe, a change of a list in its turn.
@@ -279,6 +296,7 @@ class ReuseGate:
         registration = framing.parse_registration(frame.raw)
         if registration is None and self.is_guarding:
             raise FramingError("a registration of an unknown layout")
+        self.has_seen_ssds |= framing.announces_ssds(frame.raw)
         provider = self._links[link].provider
         if registration is None or not registration.media:
             self.outbox.queue_for_server(link, with_label(frame.raw, ListStatus.UNKNOWN))

@@ -14,13 +14,14 @@ _REGISTER = int(Opcode.REGISTER)
 _UNREGISTER = int(Opcode.UNREGISTER)
 _REPLICATE = int(Opcode.REPLICATE)
 _BATCH_UPDATE = int(Opcode.BATCH_UPDATE)
+_REMOVE_ALL = int(Opcode.REMOVE_ALL)
 _SERVER_REQUESTS = COPY_OPCODES | {_REPLICATE}
 _UNKNOWN_OPCODES = frozenset(range(256)) - set(Opcode)
-_FORWARDED_BY_GATE = frozenset({_REGISTER, _REPLICATE, _BATCH_UPDATE, NOTICE_OPCODE})
+_FORWARDED_BY_GATE = frozenset({_REGISTER, _REPLICATE, _BATCH_UPDATE, _REMOVE_ALL, NOTICE_OPCODE})
 # What the gate needs at all times, and what it needs besides while it is on. Lookups and loads never come to it.
-_ALWAYS_FROM_CLIENT = COPY_OPCODES | {_REGISTER}
+_ALWAYS_FROM_CLIENT = COPY_OPCODES | {_REGISTER, _REMOVE_ALL}
 _ALWAYS_FROM_SERVER = COPY_OPCODES | {_REGISTER, _UNREGISTER}
-_GATED_FROM_CLIENT = framing.WRITE_OPCODES | _FORWARDED_BY_GATE | {int(Opcode.REMOVE_ALL)}
+_GATED_FROM_CLIENT = framing.WRITE_OPCODES | _FORWARDED_BY_GATE
 _GATED_FROM_SERVER = framing.WRITE_OPCODES | _UNKNOWN_OPCODES | {_REPLICATE}
 
 Deliver = Callable[[Side, bytes], None]
@@ -37,6 +38,11 @@ class GatePort(Protocol):
 
     @property
     def pauses_saves(self) -> bool: ...
+
+    @property
+    def forwards_remove_all(self) -> bool:
+        """False for the gate of a 0.6.0 endpoint, which starts this release's relay processes after an upgrade."""
+        ...
 
     def send(self, link: Deliver, sender: Side, frame: bytes) -> None:
         """Hands the gate a frame that the link's client or server has sent."""
@@ -99,11 +105,16 @@ class Tap:
             frame = self._recorder.label_registration(frame)
         elif opcode == _BATCH_UPDATE:
             self._client_updates.add(_sequence_and_opcode(frame))
-        gate_forwards_it = self._gate is not None and opcode in _FORWARDED_BY_GATE
-        if not gate_forwards_it:
+        if not self._is_forwarded_by_gate(opcode):
             self._forward_to_server(frame)
         if self._gate is not None:
             self._gate.send(self._deliver, Side.CLIENT, frame)
+
+    def _is_forwarded_by_gate(self, opcode: int) -> bool:
+        """Returns whether the gate decides when, and whether, the server gets a client's frame with this opcode."""
+        if self._gate is None or opcode not in _FORWARDED_BY_GATE:
+            return False
+        return opcode != _REMOVE_ALL or self._gate.forwards_remove_all
 
     def handle_server_frame(self, frame: bytes) -> None:
         """Passes a frame with one of ``server_opcodes`` to the gate, or to the client if no gate needs the frame.

@@ -21,6 +21,9 @@ from kvtierd.endpoint.gate.tap import Deliver
 from kvtierd.memcache.framing import OPCODE_AT, WRITE_OPCODES
 
 _ENVELOPE = struct.Struct("<QBI")
+# No link has this number. The gate's first envelope has it, and says that the gate forwards REMOVE_ALL. A new
+# ``CHANNEL_VERSION`` would instead leave a running 0.6.0 endpoint without relay processes.
+_GREETING = 2**64 - 1
 
 
 class GateSignals(NamedTuple):
@@ -35,6 +38,8 @@ class GateSignals(NamedTuple):
 
 class LocalGate:
     """Runs the gate in the endpoint. ``on_change`` gets the former signals, before any frame that follows the change."""
+
+    forwards_remove_all = True
 
     def __init__(self, core: ReuseGate, on_change: Callable[[GateSignals], None]) -> None:
         self.core = core
@@ -159,6 +164,7 @@ class RemoteGate(_GateSocket):
         super().__init__()
         self.on = False
         self.pauses_saves = False
+        self.forwards_remove_all = False
         self._on_lost = on_lost
         self._numbers: dict[Deliver, int] = {}
         self._next_numbers = itertools.count()
@@ -181,8 +187,10 @@ class RemoteGate(_GateSocket):
         self._on_lost()
 
     def _handle_frame(self, number: int, side: Side, frame: bytes) -> None:
-        """Delivers the gate's frame to the numbered link, unless that has closed."""
-        if link := self._links.get(number):  # it may have closed while the frame was on its way
+        """Delivers the gate's frame to the numbered link, unless that has closed, or notes the gate's greeting."""
+        if number == _GREETING:
+            self.forwards_remove_all = True
+        elif link := self._links.get(number):  # it may have closed while the frame was on its way
             link(side, frame)
 
 
@@ -192,6 +200,7 @@ class RemoteGateServer(_GateSocket):
     def __init__(self, gate: LocalGate) -> None:
         super().__init__()
         self._gate = gate
+        self._queue_frame(_GREETING, Side.CLIENT, b"")
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Tells the gate that all links of the relay process have closed."""

@@ -65,9 +65,7 @@ def compare_plans(
         stale += [unit for unit in holding if unit not in stopping]
         blocks = "lost"
         why = f"the other nodes drop the memory of {', '.join(holding)} when this node's endpoint restarts"
-    why_emptied = why_meta_restart_empties(
-        current.memcache_version, is_purged=crash_purges and not quiesced
-    )
+    why_emptied = why_meta_restart_empties(current.memcache_version, is_purged=crash_purges and not quiesced)
     if blocks != "lost" and META_ID in stale and why_emptied:
         blocks = "lost"
         why = why_emptied

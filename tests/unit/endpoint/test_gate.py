@@ -323,6 +323,37 @@ def test_a_replay_is_progress_only_when_the_metaservice_has_answered():
     assert driver.gate.counters.replayed_keys == 1
 
 
+@pytest.mark.parametrize("on", [True, False])
+@pytest.mark.parametrize("ssds", [True, False])
+def test_a_clients_clearing_becomes_a_demand_for_a_purge_only_with_ssds(on, ssds):
+    driver = GateDriver(on=on)
+    driver.receive("provider", Side.CLIENT, frames.register(1, ssds=ssds))
+    driver.gate.on_link_closed("provider", driver.now)  # its disk counts while it reconnects
+
+    driver.receive("writer", Side.CLIENT, frames.remove_all(7))
+
+    success = framing.error_answer(Opcode.REMOVE_ALL, 7, 0, framing.RESULT_OK)
+    assert driver.gate.in_doubt == ssds
+    assert driver.take("writer", Side.CLIENT, Opcode.REMOVE_ALL) == ([success] if ssds else [])
+    assert driver.take("writer", Side.SERVER, Opcode.REMOVE_ALL) == ([] if ssds else [frames.remove_all(7)])
+
+
+def test_a_clearing_of_ssds_outlasts_the_endpoint_in_the_status_of_the_lists(driver):
+    driver.receive("owner", Side.CLIENT, frames.register(1, rank=1, ssds=True))
+    driver.notices()
+    driver.receive("writer", Side.CLIENT, frames.remove_all(7))
+    assert driver.notices() == [ListStatus.OUTDATED]
+
+
+@pytest.mark.parametrize("on", [True, False])
+@pytest.mark.parametrize("gate_forwards", [True, False])
+def test_a_tap_leaves_a_clearing_to_the_gate_unless_that_is_too_old_to_forward_it(on, gate_forwards):
+    to_server = Mock()
+    port = Mock(spec_set=GatePort, on=on, forwards_remove_all=gate_forwards)
+    Tap(Mock(spec_set=TappedLink), to_server, port, None).handle_client_frame(frames.remove_all(7))
+    assert (port.send.called, to_server.called) == (True, not gate_forwards)
+
+
 def test_a_provider_that_has_missed_a_purge_brings_no_key_back(driver):
     driver.gate.on_link_closed("provider", 0.0)
     driver.gate.purge(0.0)

@@ -32,6 +32,7 @@ from kvtierd.endpoint.targets import Address, DirectTarget, HopTlsFiles, PeerTar
 from kvtierd.errors import EndpointError
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Opcode
+from tests.support import list_frames
 from tests.support.endpoint_lab import (
     CLUSTER,
     NEVER_SECONDS,
@@ -136,6 +137,22 @@ async def test_modes_and_epochs_apply_in_every_process(master: Master) -> None:
     assert await answers() == [0, 0]
     assert (await master.hello(Port.META, epoch=2))[1].verdict == HopVerdict.DEPOSED
     assert await answers() == [MISS, MISS]
+
+
+@pytest.mark.parametrize("ssds", [True, False])
+async def test_a_peers_clearing_of_ssds_closes_the_pool_and_does_not_reach_the_metaservice(master, ssds):
+    await master.node.until(lambda s: len(s["inbound"]["relay_processes"]) == 2)
+    provider = await master.link()
+    client = await master.link()
+    provider.writer.write(list_frames.register(1, ssds=ssds))
+    await master.node.until(lambda s: s["gate"]["ranks"])
+
+    answer = await client.ask(list_frames.remove_all(1))
+
+    assert answer.opcode == framing.Opcode.REMOVE_ALL
+    assert answer_of(await client.ask(exist(2))) == (MISS if ssds else 0)
+    assert (await master.control.status())["gate"]["in_doubt"] == ssds
+    assert master.fake.seen.count(framing.Opcode.REMOVE_ALL) == (0 if ssds else 1)
 
 
 async def test_a_killed_process_breaks_all_links_and_fences_nobody(master: Master) -> None:

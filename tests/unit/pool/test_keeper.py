@@ -92,6 +92,49 @@ async def test_unanswered_metrics_do_not_mean_that_nothing_goes_to_ssds(tmp_path
     endpoint.serve.assert_awaited_once()
 
 
+@pytest.mark.parametrize(
+    ("doubt", "ssds", "steps"),
+    [
+        ("a clearing", True, ["quiesce", "flush count", "flush count", "flush count", "remove"]),
+        ("a late save", False, ["remove"]),
+        ("", True, ["remove"]),
+    ],
+)
+async def test_the_purge_of_a_pool_in_doubt_waits_for_writes_to_its_ssds(
+    tmp_path, monkeypatch, doubt, ssds, steps
+):
+    taken = []
+    flushed = AsyncMock(side_effect=lambda: taken.append("flush count") or "memcache_flush_blobs_total 5\n")
+    monkeypatch.setattr(MetaClient, "metrics_text", flushed)
+    monkeypatch.setattr("kvtierd.pool.controller.FLUSH_QUIET_SECONDS", 0)
+    endpoint = mock_of(EndpointControl)
+    endpoint.status.return_value = {"mode": "recover", "gate": {"has_seen_ssds": ssds}}
+    endpoint.quiesce.side_effect = lambda _seconds: taken.append("quiesce")
+    tier = purging_keeper(tmp_path, endpoint, "recovering")
+    tier._machine.doubt = doubt
+    tier.removal.run.side_effect = lambda **_: taken.append("remove")
+    await tier.purge()
+    assert taken == steps
+    endpoint.serve.assert_not_called()
+
+
+async def test_a_pool_that_the_endpoint_has_closed_opens_only_after_the_purge_under_way(tmp_path):
+    endpoint = mock_of(EndpointControl)
+    endpoint.status.return_value = {"mode": "recover", "gate": {}}
+    tier = purging_keeper(tmp_path, endpoint, "recovering")
+    tier._machine.step = lambda _sample: (PoolAction.SERVE,)
+    sample = mock_of(PoolInputs, endpoint_mode="recover", now_seconds=0.0)
+
+    async def step_meanwhile(**_):
+        await tier.step(sample)
+
+    tier.removal.run.side_effect = step_meanwhile
+    await tier.purge()
+    endpoint.serve.assert_not_called()
+    await tier.step(sample)
+    endpoint.serve.assert_awaited_once()
+
+
 def metrics(evicted=5, running=0, removed=0):
     return (
         f"memcache_evict_operations_total {evicted}\nmemcache_evict_running {running}\n"
