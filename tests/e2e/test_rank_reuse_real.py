@@ -207,6 +207,7 @@ def test_a_holder_that_stays_is_never_unmapped(real_tier: RealTier, tmp_path: Pa
         tier.start_meta()
         started = time.monotonic()
         await_roles(tier, front, roles)
+        front.do("serve")
         wait_until(lambda: client.put("key", size=SIZE) == 0, what="the pool is back", limit_seconds=15)
         time.sleep(max(0, started + 28 - time.monotonic()))
         while time.monotonic() < started + 36:
@@ -249,7 +250,6 @@ def test_no_provider_joins_while_clients_go_on_without_the_store(real_tier: Real
         tier.start_meta()
         wait_until(lambda: front.status()["backend"]["reachable"], what="the MetaService is back")
         front.do("serve")
-        front.do("serve")
         front.do("admit", "all")
         assert provider.init() == 0
         assert provider.rank() == 0, "the rank was not reused"
@@ -278,9 +278,11 @@ def test_a_client_that_missed_a_replacement_waits_for_that_provider(
             provider.unit.signal(signal.SIGSTOP)
             meta.kill()
             tier.start_meta()
+            wait_until(lambda: front.status()["backend"]["reachable"], what="the MetaService is back")
             front.do("serve")
             cut_off.launch()
             cut_off.await_back(1, 30)
+            cut_off.do("serve")
             provider.unit.signal(signal.SIGCONT)
             read_until_right(survivor, "key")
 

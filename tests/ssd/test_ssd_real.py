@@ -412,7 +412,7 @@ def test_a_followers_client_clears_the_pool_and_leaves_no_old_value(tmp_path, re
     """Only the follower has a disk, so the master knows of it only from the holder's registration."""
     with private_dev(tmp_path) as dev:
         disk = dev.attach(GIB)
-        lab = Cluster(2, STATIC, {"engine": None, "pool": {"dram": "8MiB", "reuse_gate": reuse_gate}})
+        lab = Cluster(2, STATIC, {"pool": {"dram": "8MiB", "reuse_gate": reuse_gate}})
         lab["b"].configure({"pool": {"dram": "64MiB", "ssd": [disk], "ssd_memory": "5GiB"}})
         lab.configure({"pool": {"evict_high": 70, "evict_low": 60}, "policy": {"grow_holders": 0}})
         kvtierctl(lab["b"], "ssd", "prepare", disk, "--yes")
