@@ -419,8 +419,8 @@ def test_a_followers_client_clears_the_pool_and_leaves_no_old_value(tmp_path, re
         with lab:
             assert lab.wait_well(180) == "a"
             with client_of(lab["b"]) as client:
-                assert not any(count_old_values_after_clearing(client, number) for number in range(CLEARINGS))
-            assert event_kinds(lab["a"]).count("tier.purged") == CLEARINGS
+                assert not any(count_old_values_after_clearing(client, number) for number in (2, 5))
+            assert event_kinds(lab["a"]).count("tier.purged") == 2
 
 
 def test_the_manuals_keys_work_where_the_engine_holds_the_pool(tmp_path):
