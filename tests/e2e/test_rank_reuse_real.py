@@ -278,11 +278,9 @@ def test_a_client_that_missed_a_replacement_waits_for_that_provider(
             provider.unit.signal(signal.SIGSTOP)
             meta.kill()
             tier.start_meta()
-            wait_until(lambda: front.status()["backend"]["reachable"], what="the MetaService is back")
-            front.do("serve")
             cut_off.launch()
             cut_off.await_back(1, 30)
-            cut_off.do("serve")
+            cut_off.do("serve")  # not the provider's endpoint, which would then discard the late list
             provider.unit.signal(signal.SIGCONT)
             read_until_right(survivor, "key")
 
