@@ -60,6 +60,7 @@ class Loads:
         self._suspects: dict[str, _Suspect] = {}
         self._spoilt: dict[str, int] = {}  # the last step that may name each
         self._last_step = 0
+        self._judged_step = 0
 
     def attach(self) -> None:
         wrap(self._scheduler.connector, "update_state_after_alloc", self._admit)
@@ -152,8 +153,12 @@ class Loads:
 
         Call it before vLLM reads the step's result.
         """
-        loads_in_step = self._doubtful_steps.pop(step, 0)
-        if not have_loads_arrived:
+        # vLLM's fault tolerance can drop a step's result, and with it the word of a failure.
+        has_lost_results = step != self._judged_step + 1
+        self._judged_step = step
+        ended_steps = [each for each in self._doubtful_steps if each <= step]
+        loads_in_step = sum(map(self._doubtful_steps.pop, ended_steps))
+        if has_lost_results or not have_loads_arrived:
             lost_loads = loads_in_step + self._discard_asynchronous_loads()
             if loads_in_step:
                 lost_loads += sum(self._doubtful_steps.values())
