@@ -24,7 +24,7 @@ SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo setup-packages setup-engines setup-ansible check check-release search test test-fast test-slow test-sim test-e2e test-cluster test-faults test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages packages-for-tests release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-gateway bench-gain bench-load bench-engines bench-ranks bench-hangs bench-verdict lock lock-python clean
+.PHONY: help setup demo setup-packages setup-engines setup-ansible check check-release search test test-fast test-slow test-sim test-e2e test-cluster test-faults test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages packages-for-tests release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-gateway bench-gain bench-load bench-engines bench-guard bench-ranks bench-hangs bench-verdict lock lock-python clean
 .DEFAULT_GOAL := help
 
 ##@ Everyday
@@ -189,6 +189,10 @@ bench-engines: setup  ## vllm-ascend and SGLang under kvtierd beside the same st
 	@$(SET_UP_ASCEND)
 	@$(SET_UP_SGLANG)
 	$(BIN)/python -m bench.connectors $(BENCH_ARGS)
+
+bench-guard: setup  ## vllm-ascend with the pool guard beside one without, and a sliding window with slow saves (ten minutes)
+	@$(SET_UP_ASCEND)
+	$(BIN)/python -m bench.connectors --connector vllm-ascend window window-small-l1 --part ttft throughput slow-saves --rounds 1 --seconds 100 $(BENCH_ARGS)
 
 bench-ranks: setup  ## what routing to data-parallel ranks gains on vllm-ascend and SGLang, on the CPU (ten minutes)
 	@$(SET_UP_ASCEND)

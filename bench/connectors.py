@@ -1,5 +1,6 @@
 """``python -m bench.connectors``: what kvtierd costs an engine with upstream's connector, beside one started by hand.
 
+Only kvtierd's vllm-ascend has the pool guard.
 Every figure comes from pairs: the same work for both engines, one right after the other, in random order.
 bench/README.md describes the method.
 """
@@ -27,8 +28,10 @@ from bench.environments import CACHE, PYTHON, SGLANG, VLLM_ASCEND
 from bench.intervals import Estimate, mean_of, ratio_of
 from bench.ratios import Pairs
 from bench.report import Row, exit_with_verdict, print_table
+from bench.slow_saves import SAVE_SECONDS, SlowSaves, slow_saves
 from kvtierd.cli.progress import ProgressLine
 from kvtierd.cli.workload.demo import CPU_SETTINGS, HUB_MODEL
+from tests.engines.model_kinds import model_of_kind
 from tests.support.nodes import SettingsData, merge
 
 T = TypeVar("T")
@@ -42,7 +45,12 @@ SHARED_TOKENS = 4 * BLOCK_TOKENS
 NEW_TOKENS = 8
 TRIM = 0.1  # of the ratios of TTFT, at each end
 TINY = "tiny"  # the tests' model of two layers, with random weights
-PARTS = ("ttft", "throughput", "restart")
+WINDOW = "window"  # the same, but one layer has a sliding window of two blocks
+CHUNK_TOKENS = 2 * BLOCK_TOKENS
+SLOW_SAVES_SECONDS = 40.0  # at most; their effect is large, so few pairs show it
+SLOW_SAVES = "slow-saves"
+USUAL_PARTS = ("ttft", "throughput", "restart")
+PARTS = (*USUAL_PARTS, SLOW_SAVES)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -54,6 +62,7 @@ class Connector:
         rounds: Both engines are killed and start again between two rounds.
         stored_after_seconds: From a prompt's first answer until the engine finds it in the pool.
         against_cold: Whether a hit is also compared with computing the prompt.
+        parts: What can be measured with it.
     """
 
     title: str
@@ -64,10 +73,25 @@ class Connector:
     rounds: int = 4
     stored_after_seconds: float = 1.0
     against_cold: bool = False
+    parts: tuple[str, ...] = USUAL_PARTS
 
 
 _VLLM = {"args": {"max-model-len": 4096, "enable-prefix-caching": False}}
 _LAYERWISE = {"args": {"kv-transfer": {"use_layerwise": True}}}
+
+
+def _with_window(l1_blocks: int) -> Connector:
+    """A prompt needs up to 24 blocks at once, and 34 if those that its window has passed are held."""
+    args = {
+        "max-model-len": POOL_TOKENS + BLOCK_TOKENS,
+        "max-num-batched-tokens": CHUNK_TOKENS,
+        "max-num-seqs": CLIENTS,
+        "num-gpu-blocks-override": l1_blocks,
+    }
+    title = f"sliding window, L1 of {l1_blocks} blocks"
+    return Connector(title, VLLM_ASCEND, Vllm, merge(_VLLM, {"args": args}), WINDOW, parts=(SLOW_SAVES,))
+
+
 CONNECTORS = {
     "vllm-ascend": Connector("vllm-ascend", VLLM_ASCEND, Vllm, _VLLM, against_cold=True),
     # It restarts as the one above does. It remembers a miss for 30 s.
@@ -77,6 +101,8 @@ CONNECTORS = {
     ),
     # On a CPU, SGLang computes attention for the cached tokens too. With a larger model that would hide all else.
     "sglang": Connector("SGLang", SGLANG, Sglang, model=TINY, rounds=3),
+    "window": _with_window(l1_blocks=200),
+    "window-small-l1": _with_window(l1_blocks=26),
 }  # fmt: skip
 
 
@@ -89,6 +115,8 @@ class Samples:
     restarts: Pairs = dataclasses.field(default_factory=list)
     until_started: list[float] = dataclasses.field(default_factory=list)
     pool_and_cold: dict[int, Pairs] = dataclasses.field(default_factory=dict)  # by the prompt's length
+    idle_prompts: Pairs = dataclasses.field(default_factory=list)  # with slow saves, of which none is queued
+    next_prompts: Pairs = dataclasses.field(default_factory=list)  # each right after one of those
     hits: list[bool] = dataclasses.field(default_factory=list)  # of each request that was timed as one
 
 
@@ -104,14 +132,14 @@ def _together(work: Callable[[T], float], items: Sequence[T]) -> list[float]:
         threads.shutdown(wait=False)  # after Ctrl-C the requests end with their engines
 
 
-def _by_turns(pair: Pair, measure: Callable[[Server], float]) -> tuple[float, float]:
+def _by_turns(pair: Pair, measure: Callable[[Server], T]) -> tuple[T, T]:
     seconds = {side: measure(side.server) for side in random.sample(pair, 2)}
     return seconds[pair.kvtierd], seconds[pair.by_hand]
 
 
-def _repeat(one_pair: Callable[[], tuple[float, float]], seconds: float) -> Pairs:
+def _repeat(one_pair: Callable[[], T], seconds: float) -> list[T]:
     """For so long, and at least twice. The first pair warms the engines up and does not count."""
-    deadline, pairs = time.monotonic() + seconds, Pairs()
+    deadline, pairs = time.monotonic() + seconds, list[T]()
     one_pair()
     while len(pairs) < 2 or time.monotonic() < deadline:
         pairs.append(one_pair())
@@ -179,11 +207,43 @@ def _restart(pair: Pair, samples: Samples) -> None:
     samples.restarts.append((kvtierd, by_hand))
 
 
+def _time_new_prompts(pair: Pair, saves: SlowSaves, seconds: float, samples: Samples) -> None:
+    def two_in_a_row(server: Server) -> list[float]:
+        with saves.awaited():
+            return [server.ask(_tokens(PROMPT_TOKENS)).seconds for _ in range(2)]
+
+    for kvtierd, by_hand in _repeat(lambda: _by_turns(pair, two_in_a_row), seconds):
+        idle, following = zip(kvtierd, by_hand, strict=True)
+        samples.idle_prompts.append(idle)
+        samples.next_prompts.append(following)
+
+
+def _model_of(connector: Connector, options: argparse.Namespace) -> str:
+    return WINDOW if connector.model == WINDOW else options.model or connector.model
+
+
 def measure(connector: Connector, options: argparse.Namespace, samples: Samples) -> None:
     engine = merge(tomllib.loads((connector.environment / CPU_SETTINGS).read_text()), connector.settings)
-    engine["model"] = _directory_of(options.model or connector.model)
-    rounds = options.rounds or connector.rounds
+    engine["model"] = _directory_of(_model_of(connector, options))
     print(f"{connector.title}: starting both engines", file=sys.stderr)
+    if SLOW_SAVES in connector.parts:
+        _measure_slow_saves(engine, min(options.seconds, SLOW_SAVES_SECONDS), samples)
+    else:
+        _measure_rounds(engine, connector, options, samples)
+
+
+def _measure_slow_saves(engine: SettingsData, seconds: float, samples: Samples) -> None:
+    with (
+        slow_saves() as saves,
+        running_pair(merge(engine, {"env": saves.env}), Vllm, metrics_by_hand=True) as pair,
+    ):
+        _time_new_prompts(pair, saves, seconds, samples)
+
+
+def _measure_rounds(
+    engine: SettingsData, connector: Connector, options: argparse.Namespace, samples: Samples
+) -> None:
+    rounds = options.rounds or connector.rounds
     with (
         ProgressLine(quiet=False) as say,
         running_pair(engine, connector.api, metrics_by_hand=options.metrics_by_hand) as pair,
@@ -193,7 +253,7 @@ def measure(connector: Connector, options: argparse.Namespace, samples: Samples)
             if number > 1 and "restart" in options.part:
                 say(f"{where}: kill -9")
                 _restart(pair, samples)
-            if set(options.part) == {"restart"}:
+            if {"ttft", "throughput"}.isdisjoint(options.part):
                 continue
             say(f"{where}: a new prompt")
             this_round = Round(pair, connector, samples)
@@ -240,6 +300,10 @@ def rows_of(title: str, samples: Samples) -> list[Row]:
         rows.append(
             Row(f"tokens/s, {CLIENTS} clients ({medians})", _times(ratio), ">= 0.98 x", ratio.at_least(0.98))
         )
+    for which, pairs in (("a new prompt", samples.idle_prompts), ("the next one", samples.next_prompts)):
+        if pairs:
+            what = f"{which}, saves of {SAVE_SECONDS} s ({_medians(pairs, _milliseconds)})"
+            rows.append(Row(what, _times(ratio_of(pairs))))
     if samples.restarts:
         more = mean_of([first - second for first, second in samples.restarts])
         what = f"kill -9 to a token ({_medians(samples.restarts, '{:.1f} s'.format)})"
@@ -255,6 +319,8 @@ def _directory_of(model: str) -> Path:
         directory = CACHE / "models" / "tiny-0"
         subprocess.run([PYTHON, "-P", tiny_model.__file__, directory], check=True, timeout=300)
         return directory
+    if model == WINDOW:
+        return model_of_kind(WINDOW)
     if Path(model).is_dir():
         return Path(model).absolute()
     code = "import sys, huggingface_hub as hub; print(hub.snapshot_download(sys.argv[1], allow_patterns=sys.argv[2:]))"
@@ -275,7 +341,7 @@ def main() -> None:
         "--rounds", type=int, help="a kill lies between two; by default 4, 1 and 3, in the connectors' order"
     )
     parser.add_argument(
-        "--model", help=f"for all connectors: a directory, a name on huggingface.co, or {TINY}"
+        "--model", help=f"for all but the windows: a directory, a name on huggingface.co, or {TINY}"
     )
     parser.add_argument(
         "--metrics-by-hand",
@@ -286,7 +352,10 @@ def main() -> None:
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     started = time.monotonic()
-    measured = [(CONNECTORS[name], Samples()) for name in options.connector]
+    chosen = [CONNECTORS[name] for name in options.connector]
+    measured = [(each, Samples()) for each in chosen if set(each.parts) & set(options.part)]
+    if not measured:
+        parser.error(f"none of these connectors has such a part; only the windows have {SLOW_SAVES}")
     try:
         for connector, samples in measured:
             measure(connector, options, samples)
@@ -298,7 +367,7 @@ def main() -> None:
             )
             if not options.metrics_by_hand:
                 print("The SGLang that was started by hand kept no metrics.")
-            models = "; ".join(f"{each.title}: {options.model or each.model}" for each, _ in measured)
+            models = "; ".join(f"{each.title}: {_model_of(each, options)}" for each, _ in measured)
             print(f"{models}. {(time.monotonic() - started) / 60:.1f} minutes.")
     exit_with_verdict(rows)
 

@@ -2,7 +2,7 @@
 
 By hand there is a MetaService with its default settings, and an engine that talks to it directly and holds the pool's
 memory itself. The engine has the planned command line and connector options, less what kvtierd adds to observe it
-and to name its weights in the keys.
+and to name its weights in the keys. It has no pool guard.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import psutil
+from kvtierd_vllm.patch_plan import PLUGIN_NAME
+from kvtierd_vllm.pool_guard.report import REPORT_NAME
 
 from kvtierd.emulator.memory import cleanup
 from kvtierd.errors import DaemonUnreachableError
@@ -149,6 +151,13 @@ class UnderKvtierd(Side):
         events = self.node.client.events()
         return max(e.at for e in events if (e.kind, e.unit) == ("started", self.unit.id))
 
+    def check_guard(self) -> None:
+        """Raises if the engine has a pool guard that is idle or has met a fault. The figures would not show its cost."""
+        for directory in _find_guards(self.unit):
+            report = json.loads((Path(directory).parent / REPORT_NAME).read_text())
+            if not report["in_effect"] or report["pool_lost"] or report["failed_loads"]:
+                raise RuntimeError(f"the pool guard reports {report}")
+
     def _main_pid(self) -> int:
         """0 while the engine does not run."""
         self.check()
@@ -176,7 +185,7 @@ class ByHand(Side):
             f"ock.mmc.local_service.dram.size = {POOL_GIB}GB\n"
             f"ock.mmc.local_service.max.dram.size = {POOL_GIB}GB\n"
         )
-        self._env = {**planned.env, "HOME": str(directory)}
+        self._env = {**_env_without_guard(planned), "HOME": str(directory)}
         self._env["MMC_META_CONFIG_PATH"] = str(directory / "mmc-meta.conf")
         command = planned.argv[planned.argv.index("--") + 1 :]  # behind the emulation's launcher
         self._argv = [word for word in command if metrics or word not in _OBSERVING_FLAGS]
@@ -256,7 +265,27 @@ def running_pair(engine: SettingsData, api: type[Server], *, metrics_by_hand: bo
         by_hand.start()
         node.wait_ready()
         by_hand.wait_for_a_token()
+        kvtierd.check_guard()
         yield Pair(kvtierd, by_hand)
+        kvtierd.check_guard()
+
+
+def _find_guards(planned: UnitSpec) -> set[str]:
+    """Returns the entries of PYTHONPATH that have the pool guard."""
+    entries = planned.env.get("PYTHONPATH", "").split(os.pathsep)
+    guards = {entry for entry in entries if Path(entry, PLUGIN_NAME).is_dir()}
+    if planned.pool_guard is not None and not guards:
+        raise RuntimeError(f"the planned pool guard is in none of {entries}")
+    return guards
+
+
+def _env_without_guard(planned: UnitSpec) -> dict[str, str]:
+    """vLLM finds the guard only through PYTHONPATH. The planned command line has the pool's option as it is."""
+    env, guards = dict(planned.env), _find_guards(planned)
+    entries = env.pop("PYTHONPATH", "").split(os.pathsep)
+    if others := os.pathsep.join(entry for entry in entries if entry not in guards):
+        env["PYTHONPATH"] = others
+    return env
 
 
 def _wait_until(condition: Callable[[], object], what: str, seconds: float = 300.0) -> None:
