@@ -251,9 +251,10 @@ model-classes: setup  ## record the defaults of transformers' model classes, for
 	@$(SET_UP_VLLM)
 	HF_HUB_OFFLINE=1 $(VLLM_PYTHON) tests/engines/record_model_classes.py
 
-engine-versions: setup  ## versions of the engines, and which have no profile; RECORD=missing or RECORD=vllm==0.35.0 records them and says what changed
-	$(if $(RECORD),$(BIN)/python plugins/kvtierd-vllm/engine-env/setup.py)
+engine-versions: setup  ## versions of the engines, which have no profile, and whether the pool guard holds on the newest; RECORD=missing or RECORD=vllm==0.35.0 records them and says what changed
+	@$(SET_UP_VLLM)
 	@$(BIN)/python plugins/engine-versions/versions.py $(VLLM_PYTHON) $(RECORD)
+	@PYTHONPATH=. $(BIN)/python plugins/engine-versions/guard_check.py $(RECORD)
 
 lock: setup  ## renew requirements.lock, and the pin of uv in packaging/uv.txt
 	echo uv | $(LOCK) - -o packaging/uv.txt

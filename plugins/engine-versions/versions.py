@@ -145,6 +145,15 @@ def source(
     return next(path for path in place.iterdir() if path.is_dir())
 
 
+def name_distribution(directory: Path, name: str, version: Version, entry_points: str = "") -> None:
+    """Lets importlib.metadata find a package, if this directory is on Python's path."""
+    info = directory / f"{name.replace('-', '_')}-{version}.dist-info"
+    info.mkdir()
+    # vLLM takes a version that ends in "cpu" for a machine without cards.
+    info.joinpath("METADATA").write_text(f"Metadata-Version: 2.1\nName: {name}\nVersion: {version}+cpu\n")
+    info.joinpath("entry_points.txt").write_text(entry_points)
+
+
 def record(python: str, package: str, version: Version) -> dict[str, Any]:
     """What this version says of its command line."""
     engine = ENGINES[package]
@@ -157,13 +166,7 @@ def record(python: str, package: str, version: Version) -> dict[str, Any]:
         home = scratch / "home"
         home.mkdir()
         for name, which in {**base, package: version}.items():
-            info = home / f"{name.replace('-', '_')}-{which}.dist-info"
-            info.mkdir()
-            # vLLM takes a version that ends in "cpu" for a machine without cards.
-            info.joinpath("METADATA").write_text(
-                f"Metadata-Version: 2.1\nName: {name}\nVersion: {which}+cpu\n"
-            )
-            info.joinpath("entry_points.txt").write_text(engine.entry_points if name == package else "")
+            name_distribution(home, name, which, engine.entry_points if name == package else "")
         home.joinpath("sitecustomize.py").write_text((HERE / "sitecustomize.py").read_text())
         start = list(engine.start)
         if start[0] != "-m":
