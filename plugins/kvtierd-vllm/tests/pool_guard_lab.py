@@ -1,0 +1,42 @@
+"""What the pool guard's tests put around it."""
+
+import json
+
+from kvtierd_vllm.pool_guard import report
+
+
+class Clock:
+    """Stands for the module ``time``. Each reading moves it on by ``seconds_a_reading``."""
+
+    def __init__(self):
+        self.now = 1000.0
+        self.seconds_a_reading = 0.0
+
+    def monotonic(self):
+        self.now += self.seconds_a_reading
+        return self.now
+
+
+class Supervisor:
+    """Stands for a worker's half."""
+
+    def __init__(self):
+        self.allows_saves = True
+        self.failed_loads = 0
+
+    def may_save(self):
+        return self.allows_saves
+
+    def note_failed_load(self):
+        self.failed_loads += 1
+
+
+def open_access(access):
+    """Does what a worker's half does when it takes over, and returns its stand-in."""
+    access.supervisor = Supervisor()
+    access.allows_lookups = True
+    return access.supervisor
+
+
+def read_report():
+    return json.loads(report.path.read_text())

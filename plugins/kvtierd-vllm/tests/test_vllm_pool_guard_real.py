@@ -1,0 +1,120 @@
+"""The guard reads the real MemCache's answers rightly. A client without the guard sees what is in the pool."""
+
+import contextlib
+import os
+import uuid
+from pathlib import Path
+
+import pytest
+from kvtierd_vllm.pool_guard.memcache import LEASE_SECONDS
+
+from kvtierd.emulator.build import ensure_driver
+from kvtierd.node.planning.inputs import emulator_cache_directory
+from tests.support.real_tier import RealTier
+
+pytestmark = [pytest.mark.real, pytest.mark.slow]
+
+SIZE = 4096
+OUTSIDE_THE_POOL = 1 << 50  # as an offset
+HERE = Path(__file__).parent
+
+
+@pytest.fixture(scope="module")
+def clients(tmp_path_factory):
+    tier = RealTier(tmp_path_factory.mktemp("guard") / "tier", ensure_driver(emulator_cache_directory()))
+    with contextlib.closing(tier):
+        tier.start_meta()
+        tier.start_pool()
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("PYTHONPATH", f"{HERE}{os.pathsep}{HERE.parents[2]}", prepend=os.pathsep)
+            guarded = tier.client(program=["-m", "pool_guard_client"])
+        yield tier.client(), guarded
+
+
+@pytest.fixture
+def plain(clients):
+    return clients[0]
+
+
+@pytest.fixture
+def guarded(clients, tmp_path):
+    clients[1].reset(report_file=str(tmp_path / "report"), is_open=True)
+    return clients[1]
+
+
+@pytest.fixture
+def key():
+    return uuid.uuid4().hex
+
+
+@pytest.mark.parametrize("is_open", [False, True])
+def test_only_an_opened_store_finds_and_saves(plain, guarded, key, tmp_path, is_open):
+    guarded.reset(report_file=str(tmp_path / "report"), is_open=is_open)
+    assert plain.put(key, size=SIZE) == 0
+    assert guarded.exist(key) == is_open
+    assert guarded.exist_many([key]) == [is_open]
+    assert guarded.readable_many([key]) == [is_open]
+
+    assert guarded.put(f"{key}-one", size=SIZE) == 0
+    assert guarded.put_many([f"{key}-many"], size=SIZE) == [0]
+    assert plain.exist_many([f"{key}-one", f"{key}-many"]) == [is_open] * 2
+    assert guarded.begin_layerwise_save(keys=[f"{key}-layers"], size=SIZE) == [is_open]
+
+
+def test_a_load_fails_if_one_of_its_keys_is_gone(plain, guarded, key):
+    keys = [key, f"{key}-2"]
+    plain.put_many(keys, size=SIZE)
+    assert guarded.get_many(keys, size=SIZE) == ["ok", "ok"]
+    assert guarded.get_into(key, size=SIZE) == "ok"
+    assert guarded.failed_loads() == 0
+
+    assert plain.remove(keys[1]) == 0
+    assert guarded.get_many(keys, size=SIZE) == ["ok", "miss"]
+    assert guarded.failed_loads() == 1
+
+
+def save_layers(guarded, key, second_layer="arrives"):
+    assert guarded.begin_layerwise_save(keys=[key], size=SIZE) == [True]
+    for layer in range(4):
+        fate = second_layer if layer == 1 else "arrives"
+        guarded.allow_saves(allowed=fate != "is dropped")
+        offset = OUTSIDE_THE_POOL if fate == "fails" else 0
+        assert guarded.save_layer(key, size=SIZE, layer=layer, layers=4, offset=offset) == 0
+    assert guarded.publish(key) == [0]
+
+
+def test_a_whole_layerwise_save_is_published(plain, guarded, key):
+    save_layers(guarded, key)
+    assert plain.get_into(key, size=SIZE) == "ok"
+
+
+@pytest.mark.parametrize("fate", ["fails", "is dropped"])
+def test_a_layerwise_save_that_lacks_a_layer_cannot_be_read(plain, guarded, key, fate):
+    save_layers(guarded, key, second_layer=fate)
+    assert plain.readable_many([key]) == [False]
+    assert plain.get_into(key, size=SIZE) == "miss"
+
+
+def test_without_the_guard_memcache_publishes_a_save_that_lacks_a_layer(plain, key):
+    plain.begin_layerwise_save(keys=[key], size=SIZE)
+    assert plain.end_layerwise_save(keys=[key], size=SIZE // 4) == [0, 0]
+    assert plain.get_into(key, size=SIZE) == "wrong"
+
+
+def test_a_layerwise_load_fails_with_its_copy_or_its_key(plain, guarded, key):
+    save_layers(guarded, key)
+    assert guarded.load_layerwise(key, size=SIZE)
+    assert guarded.failed_loads() == 0
+    assert not guarded.load_layerwise(key, size=SIZE, offset=OUTSIDE_THE_POOL)
+    assert guarded.failed_loads() == 1
+    assert not guarded.load_layerwise(f"{key}-gone", size=SIZE)
+    assert guarded.failed_loads() > 1
+
+
+def test_a_copy_that_succeeds_after_its_lease_is_a_late_save_or_a_failed_load(guarded, key):
+    guarded.put_many([key], size=SIZE)
+    assert guarded.late_saves() == 0
+    guarded.set_seconds_a_call(seconds=LEASE_SECONDS + 1)
+    assert guarded.put_many([f"{key}-late"], size=SIZE) == [0]
+    assert guarded.get_many([key], size=SIZE) == ["ok"]
+    assert (guarded.late_saves(), guarded.failed_loads()) == (1, 1)
