@@ -54,14 +54,16 @@ _VLLM = {
     "args": {"max-model-len": 4096, "enable-prefix-caching": False},
     "env": {"ASCEND_STAND_INS": STAND_INS},
 }
-_SYNCHRONOUS = merge(_VLLM, {"args": {"async-scheduling": False}})  # or failed loads cannot be computed again
 CONNECTORS: dict[str, tuple[str, SettingsData]] = {
-    "bulk": (VLLM_ASCEND, merge(_SYNCHRONOUS, {"args": {"kv-transfer": {"load_async": False}}})),
-    "layer": (VLLM_ASCEND, merge(_SYNCHRONOUS, {"args": {"kv-transfer": {"use_layerwise": True}}})),
-    "async": (VLLM_ASCEND, _VLLM),  # the defaults: loads and scheduling are asynchronous
+    "bulk": (VLLM_ASCEND, merge(_VLLM, {"args": {"kv-transfer": {"load_async": False}}})),
+    "layer": (VLLM_ASCEND, merge(_VLLM, {"args": {"kv-transfer": {"use_layerwise": True}}})),
+    "async": (VLLM_ASCEND, _VLLM),  # the defaults
     "v023": (VLLM_ASCEND_0_23, _VLLM),
     "sglang": (SGLANG, {}),
 }
+# For an engine's args.kv-transfer: a second connector, which has no blocks.
+IDLE_CONNECTOR = {"kv_connector": "IdleConnector", "kv_connector_module_path": "idle_connector"}
+WITHOUT_GUARD = {"node": {"patch_engines": False}}  # for a lab's settings
 
 
 @dataclasses.dataclass(frozen=True)
@@ -196,6 +198,15 @@ class Engine(EngineClient):
         wait_until((self.hooks / "paused").exists, 60, f"{self.name} begins a lookup")
         (self.hooks / "paused").unlink()
 
+    @contextlib.contextmanager
+    def lose_a_key(self, ranks: Sequence[int] = (0,)) -> Iterator[None]:
+        """Within the block, one key of each of these ranks is removed from the pool between a lookup and its load."""
+        for rank in ranks:
+            (self.hooks / f"lose-{rank}").touch()
+        yield
+        for rank in ranks:
+            (self.hooks / f"lost-{rank}").unlink()  # raises if nothing was removed
+
     def failed_loads(self) -> int:
         return self.wait_for_sample()["failed_loads"] or 0
 
@@ -219,6 +230,10 @@ class Engine(EngineClient):
     def has_scheduled_ahead(self) -> bool:
         """Whether vLLM has scheduled a request's next step before it had the token of the previous one."""
         return (self.hooks / "scheduled-ahead").exists()
+
+    @property
+    def has_async_loads(self) -> bool:
+        return '"load_async":true' in " ".join(self.planned.argv)
 
     @property
     def planned(self) -> UnitSpec:

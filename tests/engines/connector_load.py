@@ -164,3 +164,10 @@ def has_right_prompt_logprobs(engine: EngineClient, reference: Reference, tokens
     return all(
         abs(one - other) <= LOGPROB_TOLERANCE for one, (other, _best) in zip(told, computed, strict=True)
     )
+
+
+def assert_prompt_logprobs_are_computed(engine: EngineClient, reference: Reference) -> None:
+    """Such a request must not load its prompt although the pool has it, and other requests must still hit."""
+    tokens = stored_prompt(engine, reference)
+    assert has_right_prompt_logprobs(engine, reference, tokens)
+    wait_for_whole_hit(engine, reference, tokens)

@@ -52,6 +52,29 @@ def hook(engine, name):
         (engine.hooks / name).unlink()
 
 
+def push_out_of_both_l1s(lab, reference):
+    for _ in range(3):
+        ask_right(lab.gateways["b"], reference, new_prompt(L1_BLOCKS // 3))
+
+
+def assert_failed_load_is_computed(lab, reference):
+    """Prefill loses a key between lookup and load. It must hand over what it then computes."""
+    prefill, tokens = lab["prefill"], new_prompt()
+    ask_right(lab.gateways["a"], reference, tokens)
+    push_out_of_both_l1s(lab, reference)
+    pids = [engine.unit.pid for engine in lab.engines.values()]
+    failed_before = prefill.failed_loads()
+
+    with prefill.lose_a_key():
+        received = ask_for_received_tokens(lab, reference, tokens)
+
+    assert received["decode"] == len(tokens)
+    assert prefill.failed_loads() == failed_before + 1
+    push_out_of_both_l1s(lab, reference)
+    assert ask_for_received_tokens(lab, reference, tokens) == {"prefill": WHOLE_BLOCKS, "decode": len(tokens)}
+    assert [engine.unit.pid for engine in lab.engines.values()] == pids
+
+
 def is_served(gateway):
     try:
         gateway.ask(new_prompt(1))
@@ -71,8 +94,7 @@ def test_decode_gets_each_prompt_from_prefill_and_a_second_prefill_comes_from_th
     tokens = new_prompt()
     assert ask_for_received_tokens(lab, reference, tokens) == {"prefill": 0, "decode": len(tokens)}
 
-    for _ in range(3):  # they push it out of both L1s
-        ask_right(lab.gateways["b"], reference, new_prompt(L1_BLOCKS // 3))
+    push_out_of_both_l1s(lab, reference)
 
     assert ask_for_received_tokens(lab, reference, tokens) == {"prefill": WHOLE_BLOCKS, "decode": len(tokens)}
     # Decode now has the whole blocks in its L1, and takes only the rest.
@@ -80,6 +102,11 @@ def test_decode_gets_each_prompt_from_prefill_and_a_second_prefill_comes_from_th
         "prefill": 0,
         "decode": len(tokens) - WHOLE_BLOCKS,
     }
+
+
+def test_an_asynchronous_load_that_fails_on_prefill_is_computed_and_handed_over(lab, reference):
+    assert lab["prefill"].has_async_loads
+    assert_failed_load_is_computed(lab, reference)
 
 
 def test_a_streamed_chat_is_handed_over_too(lab):
@@ -193,3 +220,16 @@ def test_it_recovers_from_an_engine_that_is_killed_during_a_handover_under_load(
     assert [request.error for request in failed if request.began > back_at] == []
     assert [request.answer for request in load.requests if request.is_wrong(reference)] == []
     assert other.unit.pid == other_pid
+
+
+def test_a_synchronous_load_that_fails_on_prefill_is_computed_and_handed_over(lab, reference):
+    """It comes last, since it changes the engine's settings."""
+    lab.cluster.configure({"engine": {"prefill": {"args": {"kv-transfer": {"load_async": False}}}}})
+    old_pid = lab["prefill"].unit.pid
+    for node in lab.cluster.nodes.values():
+        node.client.reload(restart_changed=True)
+    wait_until(lambda: lab["prefill"].unit.pid not in {0, old_pid}, 120, lab.cluster.told, POLL_SECONDS)
+    wait_until_served(lab)
+    assert not lab["prefill"].has_async_loads
+
+    assert_failed_load_is_computed(lab, reference)

@@ -3,6 +3,7 @@
 ``LAB_FORK=1`` forks the engine's processes, each of which would otherwise import the engine again.
 ``LAB_HOOKS`` names the directory through which a test talks with ``lab_hooks``.
 ``LAB_BROKEN_MODULE`` names a module whose import fails.
+``LAB_MISSING_NAME`` names a method that its class is to lack. It needs ``LAB_HOOKS``.
 """
 
 import gc
@@ -24,3 +25,8 @@ if os.environ.get("LAB_HOOKS"):
     import lab_hooks
 
     lab_hooks.install()
+
+if missing := os.environ.get("LAB_MISSING_NAME"):
+    import missing_name
+
+    missing_name.install(missing)
