@@ -5,7 +5,6 @@ from __future__ import annotations
 import concurrent.futures
 import contextlib
 import dataclasses
-import json
 import os
 import signal
 import time
@@ -67,9 +66,8 @@ PLANNED: dict[str, Callable[[ClusterNode], object]] = {
     "restart pool holder": _restart("pool-0"),
 }
 ACTIONS = PLANNED | FAULTS
-# After these, upstream's layer-wise code may end the engine whatever kvtierd answers, and plan has this note on it.
-ENDING_FAULTS = ("kill -9 endpoint", "kill -9 pool holder")
-ENDS_THE_ENGINE = "engine.layerwise-faults"
+# A layer-wise lookup that this fault interrupts gets no answer, and upstream's scheduler raises for that.
+ENDS_LAYER_WISE_ENGINES = "kill -9 endpoint"
 
 WITHIN_A_SAVE = "within a save"
 # The call of MemCache before which each connector is held. Only use_layerwise makes several calls for one load or save.
@@ -225,21 +223,15 @@ class Trial:
 ROWS: list[tuple[str, dict[str, Cost]]] = []
 
 
-def notes_of(engine: Engine) -> set[str]:
-    """The codes of what ``kvtierctl plan`` says about this engine."""
-    notes = json.loads(engine.node.kvtierctl("plan", "--json").stdout)["notes"]
-    return {note["code"] for note in notes if note["message"].startswith(f"engine {engine.name}:")}
-
-
 def assert_only_misses(lab: ConnectorLab, action: str, when: str, costs: dict[str, Cost]) -> None:
-    """Or the end of an engine of which ``plan`` has warned. That one is ready again by now."""
+    """Or the end of a layer-wise engine, with a killed endpoint. That engine is ready again by now."""
     ROWS.append((f"{action}, {when}", costs))
     # Shown with a failure. The events name the cause of an engine's crash, and the lab's logs are gone by then.
     for event in lab.node.client.events(last=60):
         print(f"{event.at:.1f} {event.kind} {event.unit}: {event.message}")
     for connector, cost in costs.items():
         assert cost.wrong == 0, (connector, cost)
-        if cost.restarts and action in ENDING_FAULTS and ENDS_THE_ENGINE in notes_of(lab[connector]):
+        if cost.restarts and (action, connector) == (ENDS_LAYER_WISE_ENGINES, "layer"):
             continue
         assert (cost.errors, cost.restarts) == ((), 0), (connector, cost)
         if action not in PLANNED:
@@ -247,7 +239,7 @@ def assert_only_misses(lab: ConnectorLab, action: str, when: str, costs: dict[st
 
 
 def _max_stall_seconds(engine: Engine, action: str, cost: Cost) -> float:
-    """The load of an engine that would not recompute it waits for a MetaService that may still answer."""
+    """The calls of a layer-wise engine wait for a MetaService that may still answer."""
     if engine.planned.on_failed_load == "recomputes":
         return MAX_STALL_SECONDS
     if action == "MetaService stopped":

@@ -7,17 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.engines.connector_faults import (
-    ACTIONS,
-    ENDS_THE_ENGINE,
-    PLANNED,
-    Routes,
-    Trial,
-    assert_only_misses,
-    notes_of,
-)
+from tests.engines.connector_faults import ACTIONS, PLANNED, Routes, Trial, assert_only_misses
 from tests.engines.connector_lab import BLOCK_TOKENS, ConnectorLab, Wanted, prompt
-from tests.engines.connector_load import assert_long_prompts_come_right
+from tests.engines.connector_load import assert_long_prompts_come_right, assert_prompt_logprobs_are_computed
 from tests.engines.reference_model import Reference
 from tests.support.rounds import read_rounds
 
@@ -79,11 +71,16 @@ def test_long_prompts_of_several_clients_come_right_from_the_pool(
     assert_long_prompts_come_right(connector, routes[connector], reference)
 
 
-def test_only_the_engine_with_the_defaults_schedules_asynchronously(lab: ConnectorLab) -> None:
-    names = ("bulk", "layer", "async")
-    for name in names:
-        lab[name].ask(prompt(f"scheduled by {name}"))
-    assert [name for name in names if lab[name].has_scheduled_ahead] == ["async"]
+@pytest.mark.parametrize("name", ["bulk", "layer", "async"])
+def test_scheduling_is_asynchronous(lab: ConnectorLab, name: str) -> None:
+    lab[name].ask(prompt(f"scheduled by {name}"))
+    assert lab[name].has_scheduled_ahead
+
+
+def test_a_layer_wise_engine_computes_the_prompts_log_probabilities(
+    lab: ConnectorLab, reference: Reference
+) -> None:
+    assert_prompt_logprobs_are_computed(lab["layer"], reference)
 
 
 @pytest.mark.parametrize("connector", ROUTES)
@@ -95,10 +92,6 @@ def test_kvtierctl_verify_proves_it(lab: ConnectorLab, connector: str) -> None:
     from_pool = {step["name"]: step["l3"] for step in proof["steps"]}
     assert from_pool["cold"] == 0
     assert from_pool["restored"] >= 16 * BLOCK_TOKENS
-
-
-def test_plan_says_which_engine_a_crash_can_end(lab: ConnectorLab) -> None:
-    assert [connector for connector in ROUTES if ENDS_THE_ENGINE in notes_of(lab[connector])] == ["layer"]
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,7 @@ def test_a_copy_of_the_weights_on_the_other_node_loads_what_was_stored(
         wait_until(enough, 120, f"{loading.name} loads three times what {storing.name} has stored")
     assert [request.error for request in load.requests if request.error] == []
     assert [request.answer for request in load.requests if request.is_wrong(reference)] == []
-    assert "KV load failure" not in loading.log(), "vLLM reports the tokens of a failed load as cached too"
+    assert loading.failed_loads() == 0, "vLLM reports the tokens of a failed load as cached too"
 
 
 def wait_for_hit(engine: Engine, tokens: list[int]) -> None:

@@ -8,29 +8,29 @@ import pytest
 
 from kvtierd.workload.demo import free_ports
 from tests.engines.burst import L1_BLOCKS, assert_bursts_are_answered, send_burst, store_dialogues
-from tests.engines.connector_lab import BLOCK_TOKENS, ConnectorLab, EngineClient, RequestError, Wanted, prompt
+from tests.engines.connector_lab import (
+    BLOCK_TOKENS,
+    IDLE_CONNECTOR,
+    WITHOUT_GUARD,
+    ConnectorLab,
+    EngineClient,
+    Wanted,
+    prompt,
+)
+from tests.engines.connector_load import ask_right
 from tests.support.nodes import merge
 
 pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1800)]
 
 SMALL_L1 = {"args": {"num-gpu-blocks-override": L1_BLOCKS, "max-model-len": 2048}}
 # The idle connector is in the place of Mooncake's, so nothing is handed over.
-IDLE = {"kv_connector": "IdleConnector", "kv_connector_module_path": "idle_connector"}
-PREFILL = merge(SMALL_L1, {"role": "prefill", "args": {"kv-transfer": IDLE}})
+PREFILL = merge(SMALL_L1, {"role": "prefill", "args": {"kv-transfer": IDLE_CONNECTOR}})
 AS_BY_HAND = merge(
-    SMALL_L1,
-    {
-        "args": {"kv-transfer": {"load_async": False, "kv_load_failure_policy": "fail"}},
-        "env": {"VLLM_PLUGINS": "ascend_on_cpu"},  # which keeps the logprobs patch out
-    },
+    SMALL_L1, {"args": {"kv-transfer": {"load_async": False, "kv_load_failure_policy": "fail"}}}
 )
 AS_IN_0_5_0 = merge(PREFILL, {"args": {"kv-transfer": {"load_async": True}}})
 SMALL_SGLANG = {"args": {"max-total-tokens": L1_BLOCKS * BLOCK_TOKENS, "context-length": 2048}}
 PATIENCE_SECONDS = 20
-
-
-def has_async_loads(engine):
-    return '"load_async":true' in " ".join(engine.planned.argv)
 
 
 def with_free_kv_port(settings):
@@ -42,21 +42,19 @@ def with_free_kv_port(settings):
 def lab():
     wanted = [
         Wanted("v023", "v023", settings=SMALL_L1),
-        Wanted("v023-by-hand", "v023", settings=AS_BY_HAND),
         Wanted("v023-prefill", "v023", settings=with_free_kv_port(PREFILL)),
         Wanted("control", "v023", settings=with_free_kv_port(AS_IN_0_5_0)),
         Wanted("v030", "async", settings=SMALL_L1),
-        Wanted("v030-by-hand", "async", settings=AS_BY_HAND),
         Wanted("sglang", "sglang", settings=SMALL_SGLANG),
     ]
     with ConnectorLab(wanted) as started:
         yield started
 
 
-@pytest.mark.parametrize("name", ["v023", "v023-by-hand", "v023-prefill", "v030", "v030-by-hand", "sglang"])
+@pytest.mark.parametrize("name", ["v023", "v023-prefill", "v030", "sglang"])
 def test_every_request_gets_the_right_answer(lab, reference, name):
     engine = lab[name]
-    assert has_async_loads(engine) == (name in {"v023", "v030"})
+    assert engine.has_async_loads == (name in {"v023", "v030"})
 
     # SGLang looks up beside its scheduler. A held lookup would not hold that, but only let its prefetches time out.
     hold_engine = contextlib.nullcontext if engine.connector == "sglang" else engine.hold_next_lookup
@@ -65,6 +63,14 @@ def test_every_request_gets_the_right_answer(lab, reference, name):
     assert engine.unit.restarts == 0
     if engine.connector != "sglang":
         assert "vllm_ascend." in (engine.hooks / "scheduler").read_text()
+
+
+def test_every_request_gets_the_right_answer_without_what_kvtierd_adds(reference):
+    wanted = [Wanted("v023", "v023", settings=AS_BY_HAND), Wanted("v030", "async", settings=AS_BY_HAND)]
+    with ConnectorLab(wanted, WITHOUT_GUARD) as lab:
+        for engine in lab.engines.values():
+            assert_bursts_are_answered(engine, reference, engine.hold_next_lookup)
+            assert engine.unit.restarts == 0
 
 
 def test_control_a_prefill_engine_of_0_23_hangs_with_load_async(lab, reference):
@@ -81,5 +87,6 @@ def test_control_a_prefill_engine_of_0_23_hangs_with_load_async(lab, reference):
     answers = send_burst(impatient, prompts, engine.hold_next_lookup)
 
     assert None in answers
-    with pytest.raises(RequestError, match="timed out"):  # although the clients have left
-        impatient.ask(prompt(uuid.uuid4().hex))
+    # The guard has freed the blocks of the clients that have left.
+    ask_right(impatient, reference, prompt(uuid.uuid4().hex))
+    assert engine.unit.restarts == 0

@@ -44,7 +44,9 @@ CAUSES = {"broken": "has not loaded kvtierd's pool guard", "misfit": "evict_bloc
 
 class LabWithProblems(ConnectorLab):
     def wait_ready(self):
-        super().wait_ready(tolerated_problems=tuple(f"kvtier-engine-{name} {WITHOUT_POOL}" for name in CAUSES))
+        super().wait_ready(
+            tolerated_problems=tuple(f"kvtier-engine-{name} {WITHOUT_POOL}" for name in CAUSES)
+        )
 
 
 def want(name, connector, settings):

@@ -11,7 +11,7 @@ import pytest
 
 from tests.engines.connector_lab import BLOCK_TOKENS, IN_ENGINE, ConnectorLab, Wanted, prompt
 from tests.engines.connector_load import wait_for_whole_hit
-from tests.engines.model_kinds import MERGED, make_image_url, model_of_kind
+from tests.engines.model_kinds import make_image_url, model_of_kind
 from tests.engines.reference_model import LOGPROB_TOLERANCE
 from tests.support.environments import SGLANG, environment
 from tests.support.nodes import merge
@@ -48,12 +48,10 @@ def lab(request, tmp_path_factory):
     adapters = [f"tuned={model_of_kind('adapter-1')}"]
     if request.param == "sglang":
         args = {"lora-paths": adapters, "lora-backend": "torch_native", "tool-call-parser": "qwen"}
-        env = {}
     else:
         args = {"lora-modules": adapters, "enable-auto-tool-choice": True, "tool-call-parser": "hermes"}
-        env = {"VLLM_ALLOW_RUNTIME_LORA_UPDATING": "1"}
     with make_lab(
-        request.param, {"args": {"enable-lora": True, "chat-template": template, **args}, "env": env}
+        request.param, {"args": {"enable-lora": True, "chat-template": template, **args}}
     ) as started:
         yield started
 
@@ -152,28 +150,6 @@ def test_an_aborted_stream(lab, reference):
         wait_for_whole_hit(engine, reference, tokens)
     assert compare(lab, COMPLETIONS, prompt=tokens) == 4
     assert engine.unit.restarts == 0
-
-
-def test_adapters_loaded_at_run_time_are_safe_only_as_the_plan_says(lab, reference):
-    engine = lab["pool"]
-    notes = lab.find_notes("engine.runtime-adapters")
-    if engine.connector == "sglang":  # it gives each adapter that it loads a random id
-        assert notes == []
-        return
-    assert len(notes) == 1
-    tokens = prompt(uuid.uuid4().hex)
-
-    def is_right(name, adapter):
-        path = model_of_kind(adapter)
-        engine.request("POST", "/v1/load_lora_adapter", {"lora_name": name, "lora_path": str(path)})
-        answer = engine.ask(tokens, model=name)
-        engine.wait_for_sample()
-        engine.request("POST", "/v1/unload_lora_adapter", {"lora_name": name})
-        return reference.agrees(path / MERGED, tokens, answer.tokens, answer.logprobs)
-
-    assert is_right("first", "adapter-1")
-    assert is_right("second", "adapter-2")
-    assert not is_right("first", "adapter-2")
 
 
 def test_another_image_gets_no_blocks_of_the_first(tmp_path):

@@ -6,15 +6,16 @@ Each rank stores and loads its own half of a block, so a load can fail on one ra
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 import pytest
 
 from tests.engines.connector_faults import Routes, Trial, assert_only_misses
-from tests.engines.connector_lab import BLOCK_TOKENS, Answer, ConnectorLab, Engine, Wanted, prompt
+from tests.engines.connector_lab import BLOCK_TOKENS, WITHOUT_GUARD, ConnectorLab, Wanted, prompt
 from tests.engines.connector_load import (
     ask_right,
     assert_long_prompts_come_right,
+    assert_prompt_logprobs_are_computed,
     stored_prompt,
     wait_for_whole_hit,
 )
@@ -42,20 +43,17 @@ def routes(lab: ConnectorLab) -> Routes:
     return {connector: [lab[name] for name in route] for connector, route in ROUTES.items()}
 
 
-def ask_and_lose_halves(engine: Engine, tokens: list[int], ranks: Sequence[int]) -> Answer:
-    """Each of these ranks' half of one block is removed from the pool between lookup and load."""
-    for rank in ranks:
-        (engine.hooks / f"lose-{rank}").touch()
-    answer = engine.ask(tokens)
-    for rank in ranks:
-        (engine.hooks / f"lost-{rank}").unlink()  # raises if nothing was removed
-    return answer
-
-
 @pytest.mark.parametrize("name", VLLM)
 def test_scheduling_is_asynchronous(lab: ConnectorLab, reference: Reference, name: str) -> None:
     ask_right(lab[name], reference, prompt(f"scheduled by {name}"))
     assert lab[name].has_scheduled_ahead
+
+
+@pytest.mark.parametrize("name", VLLM)
+def test_a_request_for_the_prompts_log_probabilities_is_computed(
+    lab: ConnectorLab, reference: Reference, name: str
+) -> None:
+    assert_prompt_logprobs_are_computed(lab[name], reference)
 
 
 @pytest.mark.parametrize("ranks", [(0,), (1,), (0, 1)], ids=["first", "second", "both"])
@@ -67,26 +65,25 @@ def test_a_half_that_goes_after_the_lookup_is_computed_counted_once_and_stored_a
     tokens = stored_prompt(engine, reference)
     failed_before = engine.failed_loads()
 
-    answer = ask_and_lose_halves(engine, tokens, ranks)
+    with engine.lose_a_key(ranks):
+        answer = engine.ask(tokens)
 
     assert reference.agrees(engine.model, tokens, answer.tokens, answer.logprobs), answer
     wait_for_whole_hit(engine, reference, tokens)
     assert engine.failed_loads() == failed_before + 1
 
 
-@pytest.mark.parametrize("name", VLLM)
-def test_a_lost_half_that_is_not_reported_gives_a_wrong_answer(
-    lab: ConnectorLab, reference: Reference, name: str
-) -> None:
+def test_a_lost_half_that_is_not_reported_gives_a_wrong_answer(reference: Reference) -> None:
     """The control of the test above."""
-    engine = lab[name]
-    tokens = stored_prompt(engine, reference)
-    (engine.hooks / "hide-failures").touch()
-    try:
-        answer = ask_and_lose_halves(engine, tokens, [1])
-    finally:
-        (engine.hooks / "hide-failures").unlink()
-    assert not reference.agrees(engine.model, tokens, answer.tokens, answer.logprobs)
+    with ConnectorLab([Wanted("unguarded", "async", ranks=2)], WITHOUT_GUARD) as lab:
+        engine = lab["unguarded"]
+        tokens = stored_prompt(engine, reference)
+        (engine.hooks / "hide-failures").touch()
+
+        with engine.lose_a_key([1]):
+            answer = engine.ask(tokens)
+
+        assert not reference.agrees(engine.model, tokens, answer.tokens, answer.logprobs)
 
 
 @pytest.mark.parametrize("connector", ROUTES)

@@ -79,13 +79,9 @@ REVIEWED_NOTES = {
     "engine.kv-split": "tensor-parallel-size is 1, but",  # a fragment has only the connector's option
     "engine.l2-unbounded": "",
     "engine.l3-at-run-time": "",
-    "engine.layerwise-faults": "",
-    "engine.load-faults": "",
     "engine.metaservice": "",
     "engine.nic-unknown": "",
     "engine.no-save-after-hit": "",
-    "engine.recompute-risk": "",
-    "engine.saves-after-failed-load": "",
     "memory.fabric": "",
     "port.moved": "",
 }

@@ -19,6 +19,7 @@ from tests.guide import programs
 from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.environments import STAND_INS, VLLM_ASCEND_0_13, environment
 from tests.support.nodes import merge
+from tests.support.releases import BEFORE_0_4
 from tests.support.waiting import wait_until
 
 MODEL_NAME = "guide"
@@ -26,6 +27,8 @@ NEIGHBOUR = "ref"
 RANKS = 2
 FIRST_CARD = 2
 IDLE_SECONDS = 120  # a wait fails after so long without work, or five times as long with it
+# For a lab's settings. The releases before 0.5 have neither the guard nor this setting.
+WITHOUT_GUARD = {} if programs.RELEASE in {*BEFORE_0_4, "0.4.0"} else {"node": {"patch_engines": False}}
 
 
 class GuideLab:
@@ -36,7 +39,7 @@ class GuideLab:
         model: The model's directory; by default the tiny one.
         memcache: "1.0.0", which is the guide's, or "1.3.0".
         neighbour: Adds the node b, whose reference engine holds 1 GiB of the pool and gets no requests.
-        engine: Merged into the settings of each vLLM: ``{"args": {"load-guard": True}}``.
+        engine: Merged into the settings of each vLLM: ``{"args": {"max-num-seqs": 1}}``.
     """
 
     def __init__(self, *settings, engines=2, model=None, memcache="1.0.0", neighbour=False, engine=None):

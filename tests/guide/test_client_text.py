@@ -1,4 +1,7 @@
-"""No request makes kvtierd heal the real vllm-ascend 0.13, but a failed copy does, although the pool is healthy."""
+"""No request makes kvtierd heal the real vllm-ascend 0.13, but a failed copy does, although the pool is healthy.
+
+The engine has no guard, since only then does kvtierd learn of failed loads from the log.
+"""
 
 import json
 import re
@@ -7,7 +10,7 @@ import urllib.request
 
 import pytest
 
-from tests.guide.guide_lab import MODEL_NAME, GuideLab
+from tests.guide.guide_lab import MODEL_NAME, WITHOUT_GUARD, GuideLab
 from tests.guide.traffic import RACING_ENGINE, Traffic, ask, new_document
 from tests.support.demo_node import kvtierctl
 from tests.support.nodes import merge
@@ -35,7 +38,7 @@ def copy_fault(tmp_path_factory):
 def lab(request, copy_fault):
     engine = merge(RACING_ENGINE, LOGGED_PROMPTS)
     engine["env"]["KVTIERD_EMULATOR_COPY_FAULT"] = copy_fault
-    with GuideLab(SET_UPS[request.param], engines=1, engine=engine) as running:
+    with GuideLab(WITHOUT_GUARD, SET_UPS[request.param], engines=1, engine=engine) as running:
         yield running
 
 

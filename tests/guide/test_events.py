@@ -1,4 +1,4 @@
-"""Nothing that kvtierd does makes an answer of vllm-ascend 0.13 wrong, and it heals what a crash does.
+"""No event makes an answer of vllm-ascend 0.13 wrong. Without the guard a crash does, and kvtierd heals that.
 
 The tests of a class share one lab, because its start takes longer than most of them.
 """
@@ -11,10 +11,9 @@ import pytest
 
 from kvtierd.endpoint.control import EndpointControl
 from tests.guide import events
-from tests.guide.guide_lab import GuideLab
+from tests.guide.guide_lab import WITHOUT_GUARD, GuideLab
 from tests.guide.outcomes import Outcome
 from tests.guide.traffic import EVICTING_POOL, RACING_ENGINE, Traffic
-from tests.support.nodes import merge
 from tests.support.rounds import once_and_repeated
 from tests.support.waiting import wait_until
 
@@ -22,8 +21,8 @@ ROUNDS = 20
 FEW_ROUNDS = 3
 MAX_CONTROL_ROUNDS = 10
 LOADS_IGNORED = "engine.loads-ignored"
-# As in a set-up by hand, nothing heals.
-WITHOUT_ENDPOINT = {"meta": {"endpoint": "direct"}, "policy": {"dry_run": True}}
+# There is no guard and no endpoint, and nothing heals.
+BY_HAND = WITHOUT_GUARD | {"meta": {"endpoint": "direct"}, "policy": {"dry_run": True}}
 
 pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1800)]
 
@@ -118,12 +117,46 @@ def assert_no_load_fails(trial, event, rounds):
     assert trial.lab.events(LOADS_IGNORED) == reported
 
 
-class TestEndpoint:
-    set_up = "endpoint"
+class TestDefaults:
+    set_up = "defaults"
     lab_options: ClassVar = {}
 
     def test_eviction_is_harmless(self, trial):
         assert_harmless(trial.evict())
+
+    @pytest.mark.parametrize("event", [events.purge, events.restart_of_neighbour])
+    @once_and_repeated(ROUNDS)
+    def test_no_load_fails(self, trial, event, rounds):
+        assert_no_load_fails(trial, event, rounds)
+
+    @pytest.mark.parametrize("event", [events.stall, events.kill_of_neighbour, events.kill_of_metaservice])
+    @once_and_repeated(FEW_ROUNDS)
+    def test_a_failed_load_is_harmless_and_needs_no_healing(self, trial, lab, event, rounds):
+        outcome = trial.repeat(event, rounds, until=Traffic.had_failed_load)
+        assert outcome.a_load_failed
+        assert_harmless(outcome)
+        assert lab.events(LOADS_IGNORED) == []
+
+
+class TestDefaultsOnMemcache13:
+    """With 1.0.0, a switchover empties the pool and a resize needs a full restart."""
+
+    set_up = "defaults"
+    lab_options: ClassVar = {"memcache": "1.3.0"}
+
+    @pytest.mark.parametrize("event", [events.resize_of_neighbour, events.switchover])
+    @once_and_repeated(ROUNDS)
+    def test_no_load_fails(self, trial, event, rounds):
+        assert_no_load_fails(trial, event, rounds)
+
+    def test_no_load_fails_while_the_vllms_restart_in_turn(self, trial):
+        assert_no_load_fails(trial, events.resize_of_both_vllms, 1)
+
+
+class TestWithoutGuard:
+    set_up = "no guard"
+    settings: ClassVar = WITHOUT_GUARD
+    lab_options: ClassVar = {}
 
     @pytest.mark.parametrize("event", [events.purge, events.restart_of_neighbour])
     @once_and_repeated(ROUNDS)
@@ -153,10 +186,11 @@ class TestEndpoint:
         assert (outcome.failed, outcome.wrong_later) == (0, 0)
 
 
-class TestStall:
+class TestStallWithoutGuard:
     """The endpoint answers calls with misses when the MetaService is silent, except loads that must not fail."""
 
-    set_up = "endpoint"
+    set_up = "no guard"
+    settings: ClassVar = WITHOUT_GUARD
     lab_options: ClassVar = {"neighbour": False}
 
     @once_and_repeated(ROUNDS)
@@ -190,44 +224,17 @@ async def declare_that_all_recompute(node):
         await control.close()
 
 
-class TestEndpointOnMemcache13:
-    """With 1.0.0, a switchover empties the pool and a resize needs a full restart."""
-
-    set_up = "endpoint"
-    lab_options: ClassVar = {"memcache": "1.3.0"}
-
-    @pytest.mark.parametrize("event", [events.resize_of_neighbour, events.switchover])
-    @once_and_repeated(ROUNDS)
-    def test_no_load_fails(self, trial, event, rounds):
-        assert_no_load_fails(trial, event, rounds)
-
-    def test_no_load_fails_while_the_vllms_restart_in_turn(self, trial):
-        assert_no_load_fails(trial, events.resize_of_both_vllms, 1)
-
-
-class TestGuard:
-    set_up = "endpoint, guard"
-    lab_options: ClassVar = {"engine": merge(RACING_ENGINE, {"args": {"load-guard": True}})}
-
-    @pytest.mark.parametrize("event", [events.kill_of_neighbour, events.kill_of_metaservice])
-    @once_and_repeated(FEW_ROUNDS)
-    def test_a_crash_is_harmless(self, trial, event, rounds):
-        outcome = trial.repeat(event, rounds, until=Traffic.had_failed_load)
-        assert outcome.a_load_failed
-        assert_harmless(outcome)
-
-
 @pytest.mark.search
 class TestDirect:
-    set_up = "no endpoint"
-    settings: ClassVar = WITHOUT_ENDPOINT
+    set_up = "by hand"
+    settings: ClassVar = BY_HAND
     lab_options: ClassVar = {}
 
     def test_eviction_is_harmless(self, trial):
         assert_harmless(trial.evict())
 
     def test_a_stall_is_harmless(self, trial):
-        """MemCache's client waits for a minute. This is no control: see ``TestStall``."""
+        """MemCache's client waits for a minute. This is no control: see ``TestStallWithoutGuard``."""
         assert_harmless(trial.repeat(events.stall, FEW_ROUNDS))
 
     @pytest.mark.parametrize("event", [events.purge, events.restart_of_neighbour])
@@ -237,8 +244,8 @@ class TestDirect:
 
 @pytest.mark.search
 class TestDirectOnMemcache13:
-    set_up = "no endpoint"
-    settings: ClassVar = WITHOUT_ENDPOINT | {"pool": {"max_rank_dram": "2GiB"}}
+    set_up = "by hand"
+    settings: ClassVar = BY_HAND | {"pool": {"max_rank_dram": "2GiB"}}
     lab_options: ClassVar = {"memcache": "1.3.0"}
 
     @pytest.mark.parametrize("event", [events.resize_of_neighbour, events.switchover])

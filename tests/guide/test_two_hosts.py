@@ -12,12 +12,7 @@ import pytest
 
 from kvtierd.workload.demo import free_ports
 from tests.engines.connector_lab import IN_ENGINE, EngineClient
-from tests.engines.connector_load import (
-    Load,
-    ask_right,
-    has_right_prompt_logprobs,
-    stored_prompt,
-)
+from tests.engines.connector_load import Load, ask_right, assert_prompt_logprobs_are_computed, stored_prompt
 from tests.guide.guide_lab import NEIGHBOUR, GuideLab
 from tests.support.demo_node import kvtierctl
 
@@ -78,13 +73,12 @@ def test_each_host_loads_what_the_other_has_stored(lab, ranks, reference):
     for node in lab.cluster.nodes.values():
         status = kvtierctl(node, "status")
         assert "routes to 1 of 1 engine" in status
-        assert "patch" not in status
+        assert "without the pool" not in status
 
 
 def test_a_request_for_the_prompts_log_probabilities_is_right_on_each_host(lab, ranks, reference):
-    tokens = stored_prompt(ranks[0], reference)
     for rank in ranks:
-        assert has_right_prompt_logprobs(rank, reference, tokens)
+        assert_prompt_logprobs_are_computed(rank, reference)
 
 
 @pytest.mark.parametrize(
@@ -111,8 +105,5 @@ def test_it_recovers_from_a_lost_part_under_load(lab, ranks, reference, name, ho
         lab.wait_until(lambda: len(load.hits("v013", back_at)) >= 4, "hits again")
 
     assert [request.error for request in load.requests if request.error and request.began > back_at] == []
-    # 0.13 ignores a load that the crash makes fail, so only a request of that moment may be wrong, and that is reported.
-    wrong = [request for request in load.requests if request.is_wrong(reference)]
-    assert [request.answer for request in wrong if request.began > back_at] == []
-    assert not wrong or lab.events("engine.loads-ignored")
+    assert [request.answer for request in load.requests if request.is_wrong(reference)] == []
     assert_ranks_share_blocks(ranks, reference)

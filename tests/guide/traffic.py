@@ -29,7 +29,7 @@ RACING_ENGINE = {"args": {"num-gpu-blocks-override": 26}}
 EVICTING_POOL = {"pool": {"evict_high": 2, "evict_low": 1}}
 
 POOL_HIT = re.compile(rb"Reqid: (\S+), .* need to load: [1-9]")
-FAILED_LOAD = re.compile(rb"memcache_backend.py:82\] Failed to get key|load guard: .* are missing")
+FAILED_LOAD = re.compile(rb"memcache_backend.py:82\] Failed to get key|A load from the pool has failed")
 
 
 @dataclasses.dataclass(frozen=True)
