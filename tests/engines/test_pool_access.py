@@ -82,9 +82,9 @@ def count_copies(engine):
     return sum(client.loads for client in clients), sum(client.writes for client in clients)
 
 
-def is_right(engine, reference, model, tokens, **fields):
+def is_right(engine, reference, weights, tokens, **fields):
     answer = engine.ask(tokens, **fields)
-    return reference.agrees(model, tokens, answer.tokens, answer.logprobs)
+    return reference.agrees(weights, tokens, answer.tokens, answer.logprobs)
 
 
 def is_right_with_adapter(engine, reference, kind, tokens):
