@@ -195,12 +195,13 @@ def test_a_synchronous_load_that_fails_beside_another_connector_ends_the_engine(
     assert "another connector would pass the wrong blocks on, so the engine ends" in engine.log()
 
 
-class TestControlsWithoutTheGuard:
-    @pytest.fixture(scope="class")
-    def engine(self):
-        with ConnectorLab([want("unguarded", "async", {})], WITHOUT_GUARD) as lab:
-            yield lab["unguarded"]
+@pytest.fixture(scope="class")
+def engine():
+    with ConnectorLab([want("unguarded", "async", {})], WITHOUT_GUARD) as lab:
+        yield lab["unguarded"]
 
+
+class TestControlsWithoutTheGuard:
     def test_an_adapter_gets_the_blocks_of_an_earlier_one_with_its_name(self, engine, reference):
         tokens = new_prompt()
         assert is_right_with_adapter(engine, reference, "adapter-1", tokens)
