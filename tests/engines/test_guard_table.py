@@ -1,7 +1,6 @@
 """Real vllm-ascend engines against faults of the pool, with the guard and, as the control, without it."""
 
 import concurrent.futures
-import os
 import threading
 import time
 
@@ -25,8 +24,6 @@ KINDS = {
         *("sync-tp2", "sync-pp2"),
     ),
 }
-if os.environ.get("ONLY_KINDS"):
-    KINDS = {v: tuple(os.environ["ONLY_KINDS"].split()) for v in KINDS}
 
 
 def run_fault(lab, fault, kinds, reference):

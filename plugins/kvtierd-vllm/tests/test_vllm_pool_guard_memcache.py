@@ -7,7 +7,6 @@ from pool_guard_lab import Clock, open_access, read_report
 
 KEYS = ["a", "b"]
 TO_POOL, FROM_POOL = 0, 1
-NO_ANSWER = -3004
 LONG_LEASE_MS = 300_000
 IN_TIME, TOO_LONG = LEASE_SECONDS - 0.1, LEASE_SECONDS + 0.1
 
@@ -86,6 +85,21 @@ def test_the_pool_is_closed_until_a_half_opens_it(access, store):
     assert store.copies == 1
 
 
+def test_a_lookup_that_fails_is_a_miss(access):
+    class Unconnected(Store):
+        def batch_is_exist(self, keys):
+            return [-3014] * len(keys)
+
+        def batch_get_key_info(self, keys):
+            return []
+
+    open_access(access)
+    store = access.guard_class(Unconnected)(memcache.time)
+
+    assert store.batch_is_exist(KEYS) == [0, 0]
+    assert [place.size() for place in store.batch_get_key_info(KEYS)] == [0, 0]
+
+
 def test_a_save_that_the_worker_forbids_is_dropped_and_looks_done(store, supervisor):
     supervisor.allows_saves = False
     assert store.batch_put_from_layers(KEYS) == [0, 0]
@@ -118,8 +132,6 @@ def test_a_load_that_raises_has_failed(store, supervisor):
         ([0, 0], IN_TIME, 0),
         ([0, 0], TOO_LONG, 1),
         ([-1, -1], TOO_LONG, 1),
-        ([NO_ANSWER, 0], TOO_LONG, 1),
-        ([NO_ANSWER, NO_ANSWER], TOO_LONG, 0),
     ],
 )
 def test_a_save_is_late_if_it_may_have_copied_after_its_lease(store, answer, seconds, late_saves):

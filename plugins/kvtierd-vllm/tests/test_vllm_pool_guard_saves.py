@@ -5,7 +5,7 @@ import threading
 from types import SimpleNamespace
 
 import pytest
-from kvtierd_vllm.pool_guard.owned_blocks import mark_gaps
+from kvtierd_vllm.pool_guard.owned_blocks import mark_gaps, mask_gaps, start_behind_gaps
 from kvtierd_vllm.pool_guard.protocol import NULL_BLOCK, Receipt, Step, take_receipts
 from kvtierd_vllm.pool_guard.save_queue import SaveQueue
 
@@ -157,3 +157,23 @@ def test_a_step_loads_in_its_forward_pass_only_if_it_is_itself_in_doubt():
 
 def test_a_step_saves_nothing_unless_the_scheduler_says_so():
     assert not Step(SCHEDULER, 1).may_save
+
+
+@pytest.mark.parametrize("masks", [None, (None, None), (None, [True, True, False])])
+def test_a_layerwise_save_masks_the_blocks_behind_a_window(masks):
+    save = SimpleNamespace(block_ids_by_group=[[1, 2, 3], [4, 5, 6]])
+    mark_gaps(save, [[1, 2, 3], [NULL_BLOCK, 5, 6]], earlier_tokens=256)
+    saves_last = masks is None or masks[1] is None
+
+    assert mask_gaps(lambda _: masks, save) == (None, [False, True, saves_last])
+
+
+@pytest.mark.parametrize(
+    ("first_block", "start", "expected"), [(4, 0, 0), (NULL_BLOCK, 0, 256), (NULL_BLOCK, 128, 128)]
+)
+def test_without_masks_a_first_layerwise_save_with_gaps_starts_behind_the_hit(first_block, start, expected):
+    save = SimpleNamespace(block_ids_by_group=[[first_block, 5, 6]], save_start_token=start)
+    mark_gaps(save, [[first_block, 5, 6]], earlier_tokens=256)
+
+    assert start_behind_gaps(save)
+    assert save.save_start_token == expected

@@ -2,6 +2,7 @@
 
 import ast
 import importlib
+import inspect
 import json
 import subprocess
 import sys
@@ -91,6 +92,15 @@ def test_without_a_report_there_is_no_pool(monkeypatch):
     report.path.mkdir()
     pool_guard.register()
     assert sys.argv == ARGV
+    assert not finds_a_key()
+
+
+def test_the_call_of_the_workers_keeps_its_signature(monkeypatch):
+    install_vllm(monkeypatch)
+    core = sys.modules["vllm.v1.engine.core"].EngineCore
+    signature = inspect.signature(core.collective_rpc)
+    pool_guard.register()
+    assert inspect.signature(core.collective_rpc) == signature
 
 
 @pytest.mark.parametrize(("value", "causes"), [(None, 0), ("[", 1), ('["--kv-transfer-config"]', 1)])

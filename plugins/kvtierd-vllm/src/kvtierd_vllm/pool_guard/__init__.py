@@ -9,12 +9,13 @@ nothing of kvtierd.
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import sys
 from typing import Any, Final
 
-from . import report
+from . import memcache, report, restarts, scheduler, worker
 from .hooks import find_store, require, require_open, wrap
 
 POOL_ARGS_VARIABLE: Final = "KVTIERD_POOL_ARGS"
@@ -23,6 +24,9 @@ POOL_ARGS_VARIABLE: Final = "KVTIERD_POOL_ARGS"
 def register() -> None:
     """Hooks the guard into vLLM, and only then gives the engine the pool's options. vLLM calls this in each process."""
     try:
+        # First, so that MemCache stays closed in this process if one of the next steps fails. A worker gets the
+        # pool's options from another process.
+        memcache.guard_when_imported()
         report.create()
         _hook_into_vllm()
         _add_pool_args(sys.argv, json.loads(os.environ.get(POOL_ARGS_VARIABLE, "[]")))
@@ -31,11 +35,6 @@ def register() -> None:
 
 
 def _hook_into_vllm() -> None:
-    from . import memcache, restarts, scheduler
-
-    # First, so that MemCache stays closed in this process if one of the next steps fails.
-    memcache.guard_when_imported()
-
     from vllm.config import SchedulerConfig
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
     from vllm.v1.engine.core import EngineCore
@@ -52,6 +51,7 @@ def _hook_into_vllm() -> None:
     def choose_guarded_scheduler(config: Any) -> Any:
         return scheduler.with_guard(choose_scheduler(config))
 
+    @functools.wraps(call_workers)  # vLLM converts the arguments by its signature
     def call_workers_guarded(core: Any, method: Any, *arguments: Any, **named: Any) -> Any:
         scheduler.note_call_of_workers(core, method)
         return call_workers(core, method, *arguments, **named)
@@ -65,8 +65,6 @@ def _hook_into_vllm() -> None:
 
 def _create_guarded_connector(create: Any, *arguments: Any, **named: Any) -> Any:
     """Keeps the connector's class, because vllm-ascend turns on several features by that class and its name."""
-    from . import scheduler, worker
-
     connector = create(*arguments, **named)
     try:
         store = find_store(connector)

@@ -31,7 +31,9 @@ def require_open(*classes: type) -> None:
 
 def wrap(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
     """Replaces an object's method, or a class method. The wrapper gets the replaced one as its first argument."""
-    wrapped = functools.partial(wrapper, getattr(owner, name))
+    replaced = getattr(owner, name)
+    wrapped = functools.partial(wrapper, replaced)
+    wrapped.__wrapped__ = replaced  # type: ignore[attr-defined]  # for callers that inspect its signature
     setattr(owner, name, staticmethod(wrapped) if isinstance(owner, type) else wrapped)
 
 

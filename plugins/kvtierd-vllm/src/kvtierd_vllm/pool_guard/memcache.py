@@ -26,8 +26,6 @@ _LOAD_METHOD: Final = re.compile(r"(batch_)?get_into.*")
 _SAVE_METHOD: Final = re.compile(r"(batch_)?put.*")
 _TO_DEVICE: Final = 1
 _FROM_POOL: Final = (_TO_DEVICE, 2)  # MemCache's directions G2L and G2H
-_NO_ANSWER: Final = -3004  # the MetaService has not answered, so the time was not spent on a copy
-_ABSENT_KEY: Final = "kvtierd-absent"
 
 
 class Supervisor(Protocol):
@@ -45,17 +43,23 @@ class _Preparation(NamedTuple):
     unleased: set[str]
 
 
-class _LostBlock:
-    """Stands in for MemCache's description of a key that has gone. Nothing is copied from its address."""
+class _Place(NamedTuple):
+    """Stands in for MemCache's description of a key."""
+
+    addresses: tuple[int, ...]
 
     def size(self) -> int:
-        return 1
+        return len(self.addresses)
 
     def gva_list(self) -> list[int]:
-        return [1]
+        return list(self.addresses)
 
     def type_list(self) -> list[int]:
         return []
+
+
+_ABSENT: Final = _Place(())
+_FEIGNED: Final = _Place((1,))  # nothing is copied from this address
 
 
 class PoolAccess:
@@ -134,20 +138,22 @@ class PoolAccess:
     def _look_up_one(self, look_up: Any, key: str) -> Any:
         return look_up(key) if self.allows_lookups else 0
 
-    def _look_up(self, look_up: Any, keys: Sequence[str]) -> Any:
-        return look_up(keys) if self.allows_lookups else [0] * len(keys)
+    def _look_up(self, look_up: Any, keys: Sequence[str]) -> list[int]:
+        """An error counts as a miss here and in ``_locate``. A layer-wise connector would end the engine."""
+        codes = look_up(keys) if self.allows_lookups else ()
+        found = {key for key, code in zip(keys, codes or (), strict=False) if code == 1}
+        return [int(key in found) for key in keys]
 
-    def _locate(self, locate: Any, keys: Sequence[str], *arguments: Any, **named: Any) -> Any:
-        asked = keys if self.allows_lookups else [_ABSENT_KEY] * len(keys)
-        places = locate(asked, *arguments, **named)
-        preparation = self._preparation()
-        if preparation is None:
-            return places
+    def _locate(self, locate: Any, keys: Sequence[str], *arguments: Any, **named: Any) -> list[Any]:
+        places = locate(keys, *arguments, **named) if self.allows_lookups else ()
         found = {
             key: place for key, place in zip(keys, places or (), strict=False) if place and place.size() > 0
         }
+        preparation = self._preparation()
+        if preparation is None:
+            return [found.get(key, _ABSENT) for key in keys]
         preparation.gone.update(set(keys) - found.keys())
-        return [found.get(key, _LostBlock()) for key in keys]
+        return [found.get(key, _FEIGNED) for key in keys]
 
     # -- whole blocks
 
@@ -167,8 +173,7 @@ class PoolAccess:
             return _all_succeeded(keys)
         deadline = time.monotonic() + LEASE_SECONDS
         codes = save(keys, *arguments, **named)
-        distinct_codes = set(codes) if isinstance(codes, list) else {codes}
-        if time.monotonic() > deadline and distinct_codes != {_NO_ANSWER}:
+        if time.monotonic() > deadline:  # also after an error, whose code does not tell whether it has copied
             _report_late_save()
         return codes
 
@@ -191,7 +196,9 @@ class PoolAccess:
             return [0] * len(keys)  # as from a full pool
         self._save_deadline = _end_of_lease(options[1] if len(options) > 1 else 0)
         addresses = allocate(keys, sizes, *options)
-        self._unfinished |= {key: 0 for key, address in zip(keys, addresses, strict=False) if address > 0}
+        self._unfinished.update(
+            {key: 0 for key, address in zip(keys, addresses, strict=False) if address > 0}
+        )
         return addresses
 
     def _copy_layer(
@@ -212,7 +219,7 @@ class PoolAccess:
         if time.monotonic() > min(deadline, self._save_deadline):
             _report_late_save()
         if code != 0:
-            self._unfinished = dict.fromkeys(self._unfinished, code)
+            self._unfinished.update(dict.fromkeys(self._unfinished, code))
         return 0
 
     def _publish(self, finish: Any, keys: Sequence[str], codes: Sequence[int]) -> list[int]:
