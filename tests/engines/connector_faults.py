@@ -66,8 +66,6 @@ PLANNED: dict[str, Callable[[ClusterNode], object]] = {
     "restart pool holder": _restart("pool-0"),
 }
 ACTIONS = PLANNED | FAULTS
-# A layer-wise lookup that this fault interrupts gets no answer, and upstream's scheduler raises for that.
-ENDS_LAYER_WISE_ENGINES = "kill -9 endpoint"
 
 WITHIN_A_SAVE = "within a save"
 # The call of MemCache before which each connector is held. Only use_layerwise makes several calls for one load or save.
@@ -224,15 +222,12 @@ ROWS: list[tuple[str, dict[str, Cost]]] = []
 
 
 def assert_only_misses(lab: ConnectorLab, action: str, when: str, costs: dict[str, Cost]) -> None:
-    """Or the end of a layer-wise engine, with a killed endpoint. That engine is ready again by now."""
     ROWS.append((f"{action}, {when}", costs))
     # Shown with a failure. The events name the cause of an engine's crash, and the lab's logs are gone by then.
     for event in lab.node.client.events(last=60):
         print(f"{event.at:.1f} {event.kind} {event.unit}: {event.message}")
     for connector, cost in costs.items():
         assert cost.wrong == 0, (connector, cost)
-        if cost.restarts and (action, connector) == (ENDS_LAYER_WISE_ENGINES, "layer"):
-            continue
         assert (cost.errors, cost.restarts) == ((), 0), (connector, cost)
         if action not in PLANNED:
             assert cost.stall_seconds <= _max_stall_seconds(lab[connector], action, cost), (connector, cost)

@@ -113,7 +113,7 @@ def failed_load_outcome(
         return "ignores"
     if looks_up and _may_end_engine(context, options):
         return "ends-engine"
-    # The guard recomputes, but a layer-wise lookup raises in the scheduler if it gets an error. So it must wait.
+    # The guard recomputes, unless layers share their memory: then the pool holds the KV of running requests.
     if looks_up and options.use_layerwise:
         return "fails-request"
     # The policy decides on what is not from the pool. kvtierd tells a failing handover from a failed load by this value.
@@ -131,7 +131,7 @@ def _may_end_engine(context: EngineContext, options: TransferOptions) -> bool:
     """Returns whether a failed load may end an engine that has the guard.
 
     The guard ends it if the failure comes within a step, and another connector may have copied that step's KV.
-    vllm-ascend itself raises for a layer-wise load of a hybrid model.
+    vllm-ascend itself raises if the lease of a hybrid model's layer-wise load is refused.
     """
     if options.use_layerwise and is_hybrid(context, options) is not False:
         return True
