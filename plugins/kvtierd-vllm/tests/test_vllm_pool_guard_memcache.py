@@ -165,7 +165,7 @@ def test_a_layerwise_load_fails_if_a_key_gets_no_lease_in_the_end(
 
 
 def test_a_key_that_is_gone_is_hidden_from_a_load_which_then_copies_nothing(access, store, supervisor):
-    assert store.batch_get_key_info(["a"]) == [None]  # a lookup
+    assert store.batch_get_key_info(["a"])[0].size() == 0  # a lookup
     with access.preparing_loads():
         (place,) = store.batch_get_key_info(["a"])
         assert place.size() > 0
