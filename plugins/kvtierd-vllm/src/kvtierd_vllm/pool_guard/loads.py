@@ -127,9 +127,8 @@ class Loads:
             self._loading[request_id] = requests[request_id]
             requests[request_id].kvtierd_has_only_loaded = True
         if not self._doubtful_steps:  # those ahead of the step's first load have taken none of its blocks
-            admitted = list(
-                itertools.dropwhile(lambda each: each.request_id not in in_forward_pass, admitted)
-            )
+            at_risk = itertools.dropwhile(lambda each: each.request_id not in in_forward_pass, admitted)
+            admitted = list(at_risk)
         if in_forward_pass:
             self._doubtful_steps[step] = len(in_forward_pass)
         if not self._doubtful_steps:
@@ -139,9 +138,8 @@ class Loads:
             self._suspects.setdefault(request.request_id, _Suspect(request, step)).step = step
         # In each step, because a block stays in L1 after its request has released it.
         for request_id in self._suspects.keys() & set(scheduled):
-            self._suspects[request_id].blocks.update(
-                *self._scheduler.kv_cache_manager.get_block_ids(request_id)
-            )
+            blocks_by_group = self._scheduler.kv_cache_manager.get_block_ids(request_id)
+            self._suspects[request_id].blocks.update(*blocks_by_group)
 
     def is_loading(self, request_id: str) -> bool:
         return request_id in self._loading
@@ -194,9 +192,8 @@ class Loads:
             self._spoilt[name] = self._last_step + 1  # which may save the tail of a request that has ended
             if not request.is_finished():
                 self._restarts.restart(request)
-        self._scheduler.kv_cache_manager.evict_blocks(
-            set().union(*(each.blocks for each in suspects.values()))
-        )
+        spoilt_blocks = {block for suspect in suspects.values() for block in suspect.blocks}
+        self._scheduler.kv_cache_manager.evict_blocks(spoilt_blocks)
 
     def drop_spoilt_tokens(self, result: Any) -> None:
         """Some schedulers go on with an aborted request while its blocks are being saved, and put those into L1."""

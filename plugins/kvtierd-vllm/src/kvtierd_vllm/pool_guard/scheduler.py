@@ -19,18 +19,21 @@ _HALF: Final = "scheduler"
 _MISS: Final = (0, False)
 _ASK_AGAIN: Final = (None, False)  # vLLM passes over the request until the next step
 _ADAPTERS_VARIABLE: Final = "VLLM_ALLOW_RUNTIME_LORA_UPDATING"
+_VALUES_FOR_OFF: Final = ("", "0", "false")
 _REQUEST_NAMES: Final = (
-    *(
-        "request_id",
-        "client_index",
-        "status",
-        "is_finished",
-        "sampling_params",
-        "pooling_params",
-        "lora_request",
-    ),
-    *("structured_output_request", "num_prompt_tokens", "num_output_tokens", "num_computed_tokens"),
-    *("num_preemptions", "kvtierd_make_again"),
+    "request_id",
+    "client_index",
+    "status",
+    "is_finished",
+    "sampling_params",
+    "pooling_params",
+    "lora_request",
+    "structured_output_request",
+    "num_prompt_tokens",
+    "num_output_tokens",
+    "num_computed_tokens",
+    "num_preemptions",
+    "kvtierd_make_again",
 )
 # The calls of the workers that change no weights. Any other may.
 _HARMLESS_CALL: Final = re.compile(
@@ -97,11 +100,7 @@ class SchedulerGuard:
         self._metadata: Any = None  # of the step that is being planned
         self._has_left_pool = False
         self._do_workers_answer = True
-        self._may_get_adapters = os.environ.get(_ADAPTERS_VARIABLE, "").strip().lower() not in {
-            "",
-            "0",
-            "false",
-        }
+        self._may_get_adapters = os.environ.get(_ADAPTERS_VARIABLE, "").strip().lower() not in _VALUES_FOR_OFF
         self._do_layers_share_memory = getattr(store.connector_scheduler, "layerwise_offload", False)
         report.mark_in_effect()
 
@@ -173,9 +172,8 @@ class SchedulerGuard:
             awaits_saves=self._held_blocks.take_must_wait(),
         )
         if step.loads_in_forward_pass:
-            output.has_sync_kv_loads = (
-                True  # without it, which some schedulers forget, vLLM loads after the pass
-            )
+            # Without it, which some schedulers forget, vLLM loads after the pass.
+            output.has_sync_kv_loads = True
         try:
             setattr(metadata, STEP_ATTRIBUTE, tuple(step))
         except AttributeError as error:
