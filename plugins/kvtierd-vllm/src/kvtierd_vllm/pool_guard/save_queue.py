@@ -27,9 +27,8 @@ class SaveQueue:
         self.thread = thread
         self._current_step = current_step
         self._changed = threading.Condition()
-        self._steps: collections.deque[Step] = (
-            collections.deque()
-        )  # the first is that of the save in progress
+        # The first is that of the save in progress.
+        self._steps: collections.deque[Step] = collections.deque()
         self._is_dropped = False
         wrap(thread.request_queue, "put", self._put)
         wrap(thread, "_handle_request", self._handle)

@@ -115,11 +115,8 @@ class WorkerGuard:
         step = _read_step(metadata)
         self._await_saves(step)
         if step is not None and step.number > self._step.number:
-            if (
-                step.has_saves
-                and self._saves_layers_unmasked
-                and not all(map(start_behind_gaps, metadata.requests))
-            ):
+            may_save_gaps = step.has_saves and self._saves_layers_unmasked
+            if may_save_gaps and not all(map(start_behind_gaps, metadata.requests)):
                 step = step._replace(may_save=False)
             self._step = step
             if step.has_saves:
