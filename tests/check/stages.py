@@ -204,6 +204,15 @@ STAGES = (
         ("timed_engines",),
         ("g++",),
     ),
+    # Alone, since its engines take the whole processor, and tests beside it would exceed their bounds.
+    Stage(
+        "pool-guard",
+        Level.RELEASE,
+        15,
+        ("make setup-engines", "pytest tests/engines"),
+        ("pool_guard",),
+        ("g++",),
+    ),
     Stage(
         "engines-release",
         Level.RELEASE,

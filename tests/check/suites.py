@@ -24,6 +24,7 @@ SUITE_OF_PATH = {
     "tests/engines/test_connectors.py": "timed_engines",
     "tests/engines/test_vllm_cpu.py": "timed_engines",
     "tests/engines/test_vllm_cpu_direct.py": "timed_engines",
+    "tests/engines/test_guard_table.py": "pool_guard",
     "tests/engines/": "engines",
     "tests/guide/": "guide",
     "tests/ssd/": "ssd",
