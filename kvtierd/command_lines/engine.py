@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from kvtierd.command_lines.docker import DockerLine
-from kvtierd.plan.engine_profile import STORE_CONNECTORS
+from kvtierd.plan.engine_profile import NO_OBJECT, STORE_CONNECTORS
 from kvtierd.plan.model_cache import ModelCache
 
 KV_TRANSFER_OPTION: Final = "kv-transfer-config"
@@ -97,13 +97,13 @@ class EngineLine:
 
         Raises ``ValueError`` if it is no JSON object.
         """
-        text = self.flags.get(KV_TRANSFER_OPTION)
+        text = self.flags.get(KV_TRANSFER_OPTION, NO_OBJECT)
         parts = {
             k.partition(".")[2]: v for k, v in self.flags.items() if k.startswith(f"{KV_TRANSFER_OPTION}.")
         }
-        if text is None and not parts:
+        if text == NO_OBJECT and not parts:
             return None
-        value = json.loads(text) if text is not None else {}
+        value = {} if text == NO_OBJECT else json.loads(text)
         if not isinstance(value, dict):
             raise ValueError("it is not a JSON object")
         for path, part in parts.items():

@@ -22,6 +22,7 @@ _FORM_NAMES: dict[str, str] = {
     "object": "a JSON object",
     "list": "a JSON list",
 }
+NO_OBJECT: Final = "None"  # vLLM's value for an option that takes a JSON object and is to have none
 STORE_CONNECTORS: Final = frozenset(
     {
         "AscendStoreConnector",
@@ -254,7 +255,7 @@ def _value_forms(value: str) -> Iterator[Form]:
     elif re.fullmatch(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", value):
         yield "number"
     parsed = _parse_json_or_none(value)
-    if isinstance(parsed, dict):
+    if isinstance(parsed, dict) or value == NO_OBJECT:
         yield "object"
     elif isinstance(parsed, list):
         yield "list"

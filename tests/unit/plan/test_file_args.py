@@ -6,8 +6,10 @@ from pathlib import Path
 import pytest
 
 from kvtierd.cli import main
+from kvtierd.command_lines.engine import read_line
 from kvtierd.node.planning.inputs import plan_for, read_inventory
 from kvtierd.node.planning.option_files import with_option_files
+from kvtierd.plan.engine_profile import argument_problems
 from kvtierd.plan.engines.config_file import parse_option_file
 from kvtierd.plan.engines.pool_guard import with_pool_behind_guard
 from kvtierd.plugins import load_plugins
@@ -76,6 +78,21 @@ def test_a_connector_in_the_file_is_overridden_also_when_the_guard_does_not_load
 
     assert made.refusals == ()
     assert [word for word in started.argv if "kv-transfer-config" in word] == ["--kv-transfer-config=None"]
+
+
+@pytest.mark.parametrize("version", ["0.13.0", "0.23.0.post1", "0.30.0rc2", "0.35.0rc1"])
+def test_each_version_takes_the_command_line_that_overrides_the_file(plan, version):
+    argv = engine_of(plan(VLLM, "max-num-seqs: 4")).argv
+    profile = load_plugins().drivers[VLLM].profile(version).recorded
+
+    assert profile.options
+    assert "--kv-transfer-config=None" in argv
+    assert not [each for each in argument_problems(argv, profile) if "kv-transfer-config" in each.text]
+
+
+def test_doctor_reads_an_overridden_connector_as_none():
+    line = read_line(["vllm", "serve", "/m", "--kv-transfer-config=None"], "e", "given")
+    assert line.transfer is None
 
 
 def test_dotted_keys_in_the_file_cannot_replace_the_pools_connector(plan):
