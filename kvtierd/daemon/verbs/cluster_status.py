@@ -88,11 +88,11 @@ class ClusterStatusVerbs:
         ready = {view.id for view in state.views if view.ready}
         engines = {unit.id for unit in state.plan.units if unit.kind == "engine"} if state.plan else set()
         running = {view.id for view in state.views if view.started}
-        running -= {
-            e.unit
-            for e in self._status.observer.build_snapshot().engines
-            if e.l3_detached or e.registered is False or (e.pool_lost and not e.registered)
-        }
+        for engine in self._status.observer.build_snapshot().engines:
+            # A guard can close the pool to an engine that still gives its memory.
+            has_never_joined = bool(engine.pool_lost) and not engine.registered
+            if engine.l3_detached or engine.registered is False or has_never_joined:
+                running.discard(engine.unit)
         providers = self._provider_bytes()
         summary = NodeSummary(
             engines_ready=len(engines & ready),

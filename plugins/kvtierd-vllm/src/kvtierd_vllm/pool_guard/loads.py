@@ -117,8 +117,10 @@ class Loads:
         """Records a planned step. ``further_loads`` are those that the connector makes without a new hit."""
         self._last_step = step
         self._is_queue_blocked = False
-        admitted, self._admitted = self._admitted, []
-        loads, self._hits = self._hits | further_loads, set()
+        admitted = self._admitted
+        loads = self._hits | further_loads
+        self._admitted = []
+        self._hits = set()
         if not (loads or self._doubtful_steps):
             return
         requests = self._scheduler.requests
