@@ -1,6 +1,6 @@
 """``python -m bench.connectors``: what kvtierd costs an engine with upstream's connector, beside one started by hand.
 
-Only kvtierd's vllm-ascend has the pool guard.
+Only kvtierd's vllm-ascend has the pool guard. The connector ``guard`` and the windows measure that alone.
 Every figure comes from pairs: the same work for both engines, one right after the other, in random order.
 bench/README.md describes the method.
 """
@@ -23,7 +23,7 @@ from typing import TypeVar
 
 from kvtierd_vllm import tiny_model
 
-from bench.engine_pair import Pair, Server, Sglang, Side, Vllm, running_pair
+from bench.engine_pair import Pair, Server, Sglang, Side, Vllm, running_pair, running_with_and_without_guard
 from bench.environments import CACHE, PYTHON, SGLANG, VLLM_ASCEND
 from bench.intervals import Estimate, mean_of, ratio_of
 from bench.ratios import Pairs
@@ -63,6 +63,7 @@ class Connector:
         stored_after_seconds: From a prompt's first answer until the engine finds it in the pool.
         against_cold: Whether a hit is also compared with computing the prompt.
         parts: What can be measured with it.
+        against_unguarded: The other engine runs under kvtierd too, without the pool guard.
     """
 
     title: str
@@ -74,6 +75,7 @@ class Connector:
     stored_after_seconds: float = 1.0
     against_cold: bool = False
     parts: tuple[str, ...] = USUAL_PARTS
+    against_unguarded: bool = False
 
 
 _VLLM = {"args": {"max-model-len": 4096, "enable-prefix-caching": False}}
@@ -89,7 +91,8 @@ def _with_window(l1_blocks: int) -> Connector:
         "num-gpu-blocks-override": l1_blocks,
     }
     title = f"sliding window, L1 of {l1_blocks} blocks"
-    return Connector(title, VLLM_ASCEND, Vllm, merge(_VLLM, {"args": args}), WINDOW, parts=(SLOW_SAVES,))
+    settings = merge(_VLLM, {"args": args})
+    return Connector(title, VLLM_ASCEND, Vllm, settings, WINDOW, parts=(SLOW_SAVES,), against_unguarded=True)
 
 
 CONNECTORS = {
@@ -101,6 +104,10 @@ CONNECTORS = {
     ),
     # On a CPU, SGLang computes attention for the cached tokens too. With a larger model that would hide all else.
     "sglang": Connector("SGLang", SGLANG, Sglang, model=TINY, rounds=3),
+    "guard": Connector(
+        "the pool guard", VLLM_ASCEND, Vllm, _VLLM,
+        rounds=1, parts=("ttft", "throughput"), against_unguarded=True,
+    ),
     "window": _with_window(l1_blocks=200),
     "window-small-l1": _with_window(l1_blocks=26),
 }  # fmt: skip
@@ -108,7 +115,7 @@ CONNECTORS = {
 
 @dataclasses.dataclass
 class Samples:
-    """Seconds. In a pair, kvtierd's come first and those by hand second, unless it says otherwise."""
+    """Seconds. In a pair, kvtierd's come first and the baseline's second, unless it says otherwise."""
 
     ttft: Pairs = dataclasses.field(default_factory=list)
     batches: Pairs = dataclasses.field(default_factory=list)
@@ -134,7 +141,7 @@ def _together(work: Callable[[T], float], items: Sequence[T]) -> list[float]:
 
 def _by_turns(pair: Pair, measure: Callable[[Server], T]) -> tuple[T, T]:
     seconds = {side: measure(side.server) for side in random.sample(pair, 2)}
-    return seconds[pair.kvtierd], seconds[pair.by_hand]
+    return seconds[pair.kvtierd], seconds[pair.baseline]
 
 
 def _repeat(one_pair: Callable[[], T], seconds: float) -> list[T]:
@@ -201,10 +208,10 @@ def _restart(pair: Pair, samples: Samples) -> None:
 
     pair.kvtierd.prepare_kill()
     killed_at = time.time()
-    kvtierd, by_hand = _together(until_a_token, pair)
+    kvtierd, baseline = _together(until_a_token, pair)
     pair.kvtierd.node.wait_ready()
     samples.until_started.append(pair.kvtierd.started_at_unix_seconds() - killed_at)
-    samples.restarts.append((kvtierd, by_hand))
+    samples.restarts.append((kvtierd, baseline))
 
 
 def _time_new_prompts(pair: Pair, saves: SlowSaves, seconds: float, samples: Samples) -> None:
@@ -212,8 +219,8 @@ def _time_new_prompts(pair: Pair, saves: SlowSaves, seconds: float, samples: Sam
         with saves.awaited():
             return [server.ask(_tokens(PROMPT_TOKENS)).seconds for _ in range(2)]
 
-    for kvtierd, by_hand in _repeat(lambda: _by_turns(pair, two_in_a_row), seconds):
-        idle, following = zip(kvtierd, by_hand, strict=True)
+    for kvtierd, baseline in _repeat(lambda: _by_turns(pair, two_in_a_row), seconds):
+        idle, following = zip(kvtierd, baseline, strict=True)
         samples.idle_prompts.append(idle)
         samples.next_prompts.append(following)
 
@@ -233,10 +240,7 @@ def measure(connector: Connector, options: argparse.Namespace, samples: Samples)
 
 
 def _measure_slow_saves(engine: SettingsData, seconds: float, samples: Samples) -> None:
-    with (
-        slow_saves() as saves,
-        running_pair(merge(engine, {"env": saves.env}), Vllm, metrics_by_hand=True) as pair,
-    ):
+    with slow_saves() as saves, running_with_and_without_guard(merge(engine, {"env": saves.env})) as pair:
         _time_new_prompts(pair, saves, seconds, samples)
 
 
@@ -244,25 +248,27 @@ def _measure_rounds(
     engine: SettingsData, connector: Connector, options: argparse.Namespace, samples: Samples
 ) -> None:
     rounds = options.rounds or connector.rounds
-    with (
-        ProgressLine(quiet=False) as say,
-        running_pair(engine, connector.api, metrics_by_hand=options.metrics_by_hand) as pair,
-    ):
+    if connector.against_unguarded:
+        engines = running_with_and_without_guard(engine)
+    else:
+        engines = running_pair(engine, connector.api, metrics_by_hand=options.metrics_by_hand)
+    parts = set(options.part) & set(connector.parts)
+    with ProgressLine(quiet=False) as say, engines as pair:
         for number in range(1, rounds + 1):
             where = f"{connector.title}, round {number} of {rounds}"
-            if number > 1 and "restart" in options.part:
+            if number > 1 and "restart" in parts:
                 say(f"{where}: kill -9")
                 _restart(pair, samples)
-            if {"ttft", "throughput"}.isdisjoint(options.part):
+            if {"ttft", "throughput"}.isdisjoint(parts):
                 continue
             say(f"{where}: a new prompt")
             this_round = Round(pair, connector, samples)
-            if "ttft" in options.part:
+            if "ttft" in parts:
                 say(f"{where}: TTFT")
                 this_round.ttft(options.seconds / rounds)
-            if "throughput" in options.part:
+            if "throughput" in parts:
                 say(f"{where}: {CLIENTS} clients")
-                this_round.throughput(options.seconds / rounds)
+                this_round.throughput((options.throughput_seconds or options.seconds) / rounds)
 
 
 def _medians(pairs: Pairs, shown: Callable[[float], str]) -> str:
@@ -337,8 +343,11 @@ def main() -> None:
     parser.add_argument(
         "--seconds", type=float, default=30.0, help="for a connector's TTFT, and for its throughput"
     )
+    parser.add_argument("--throughput-seconds", type=float, help="if its throughput is to get another time")
     parser.add_argument(
-        "--rounds", type=int, help="a kill lies between two; by default 4, 1 and 3, in the connectors' order"
+        "--rounds",
+        type=int,
+        help="a kill lies between two; by default 4 for vllm-ascend, 3 for sglang, else 1",
     )
     parser.add_argument(
         "--model", help=f"for all but the windows: a directory, a name on huggingface.co, or {TINY}"
@@ -363,7 +372,8 @@ def main() -> None:
         if rows := [row for each, samples in measured for row in rows_of(each.title, samples)]:
             print_table(rows)
             print(
-                "\nIn parentheses: the medians, with kvtierd to by hand, and the pairs. In brackets: the 95 % interval."
+                "\nIn parentheses: the medians, with kvtierd to the other engine, and the pairs."
+                " In brackets: the 95 % interval."
             )
             if not options.metrics_by_hand:
                 print("The SGLang that was started by hand kept no metrics.")

@@ -3,6 +3,8 @@
 By hand there is a MetaService with its default settings, and an engine that talks to it directly and holds the pool's
 memory itself. The engine has the planned command line and connector options, less what kvtierd adds to observe it
 and to name its weights in the keys. It has no pool guard.
+
+For the cost of that guard alone, the second engine runs under a kvtierd of its own, with ``patch_engines = false``.
 """
 
 from __future__ import annotations
@@ -246,18 +248,14 @@ class ByHand(Side):
 
 class Pair(NamedTuple):
     kvtierd: UnderKvtierd
-    by_hand: ByHand
+    baseline: Side
 
 
 @contextlib.contextmanager
 def running_pair(engine: SettingsData, api: type[Server], *, metrics_by_hand: bool) -> Iterator[Pair]:
     """Both engines, ready. ``engine`` is the ``[[engine]]`` table."""
-    settings = {
-        "pool": {"dram": f"{POOL_GIB}GiB", "protocol": PROTOCOL},
-        "engine": {"ref": None, "bench": engine},
-    }
     with contextlib.ExitStack() as stack:
-        node = RealNode(settings, ready_seconds=START_SECONDS, wait=False)
+        node = _make_node(engine, patch_engines=True)
         kvtierd = UnderKvtierd(stack.enter_context(node), api)
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvtierd-by-hand-")))
         by_hand = ByHand(directory, kvtierd.unit, api, metrics=metrics_by_hand)
@@ -268,6 +266,28 @@ def running_pair(engine: SettingsData, api: type[Server], *, metrics_by_hand: bo
         kvtierd.check_guard()
         yield Pair(kvtierd, by_hand)
         kvtierd.check_guard()
+
+
+@contextlib.contextmanager
+def running_with_and_without_guard(engine: SettingsData) -> Iterator[Pair]:
+    """Two vllm-ascend engines that differ in nothing else, ready."""
+    with _make_node(engine, patch_engines=True) as first, _make_node(engine, patch_engines=False) as second:
+        guarded, unguarded = UnderKvtierd(first, Vllm), UnderKvtierd(second, Vllm)
+        first.wait_ready()
+        second.wait_ready()
+        if not _find_guards(guarded.unit) or _find_guards(unguarded.unit):
+            raise RuntimeError("only the first engine should have the pool guard")
+        yield Pair(guarded, unguarded)
+        guarded.check_guard()
+
+
+def _make_node(engine: SettingsData, *, patch_engines: bool) -> RealNode:
+    settings = {
+        "node": {"patch_engines": patch_engines},
+        "pool": {"dram": f"{POOL_GIB}GiB", "protocol": PROTOCOL},
+        "engine": {"ref": None, "bench": engine},
+    }
+    return RealNode(settings, ready_seconds=START_SECONDS, wait=False)
 
 
 def _find_guards(planned: UnitSpec) -> set[str]:
