@@ -108,13 +108,17 @@ def assert_harmless(outcome):
     assert (outcome.wrong, outcome.failed, outcome.wrong_later) == (0, 0, 0)
 
 
-def assert_no_load_fails(trial, event, rounds):
-    """Nor may kvtierd believe that one did: it would restart the engines."""
+def assert_needs_no_healing(trial, event, rounds):
+    """With the guard a load may fail: the endpoint answers it with a miss while a rank's memory is replaced."""
     reported = trial.lab.events(LOADS_IGNORED)
     outcome = trial.repeat(event, rounds)
     assert_harmless(outcome)
-    assert not outcome.a_load_failed
     assert trial.lab.events(LOADS_IGNORED) == reported
+    return outcome
+
+
+def assert_no_load_fails(trial, event, rounds):
+    assert not assert_needs_no_healing(trial, event, rounds).a_load_failed
 
 
 class TestDefaults:
@@ -126,8 +130,8 @@ class TestDefaults:
 
     @pytest.mark.parametrize("event", [events.purge, events.restart_of_neighbour])
     @once_and_repeated(ROUNDS)
-    def test_no_load_fails(self, trial, event, rounds):
-        assert_no_load_fails(trial, event, rounds)
+    def test_a_planned_action_is_harmless(self, trial, event, rounds):
+        assert_needs_no_healing(trial, event, rounds)
 
     @pytest.mark.parametrize("event", [events.stall, events.kill_of_neighbour, events.kill_of_metaservice])
     @once_and_repeated(FEW_ROUNDS)
@@ -142,6 +146,20 @@ class TestDefaultsOnMemcache13:
     """With 1.0.0, a switchover empties the pool and a resize needs a full restart."""
 
     set_up = "defaults"
+    lab_options: ClassVar = {"memcache": "1.3.0"}
+
+    @pytest.mark.parametrize("event", [events.resize_of_neighbour, events.switchover])
+    @once_and_repeated(ROUNDS)
+    def test_a_planned_action_is_harmless(self, trial, event, rounds):
+        assert_needs_no_healing(trial, event, rounds)
+
+    def test_a_restart_of_the_vllms_in_turn_is_harmless(self, trial):
+        assert_needs_no_healing(trial, events.resize_of_both_vllms, 1)
+
+
+class TestWithoutGuardOnMemcache13:
+    set_up = "no guard"
+    settings: ClassVar = WITHOUT_GUARD
     lab_options: ClassVar = {"memcache": "1.3.0"}
 
     @pytest.mark.parametrize("event", [events.resize_of_neighbour, events.switchover])
