@@ -171,7 +171,7 @@ def test_a_trial_gives_way_to_the_daemon(host):
     host.until_ready()
     # The daemon keeps an empty lock file for every service that it has looked at.
     traces = [line for line in list_traces(host).splitlines() if not line.startswith("/run/kvtierd/systemd/")]
-    assert not any("trial" in line for line in traces)
+    assert [line for line in traces if "trial" in line] == []
     assert host.containers().keys() == {"kvtier-meta-main", "kvtier-engine-qwen3"}
 
 
