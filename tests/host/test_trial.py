@@ -11,6 +11,7 @@ import pytest
 from tests.host.engine_image import IMAGE, PREFIX, PYTHON
 from tests.host.npu_host import META, POOL, SETTINGS, engine
 from tests.host.upstream_image import UPSTREAM_IMAGE, build_upstream_image
+from tests.support.releases import CHECKOUT
 
 ASKED_META = META.replace('version = "1.3.0"', "")
 RANKS = "kvtier-trial-engine-qwen3"
@@ -170,7 +171,9 @@ def test_a_trial_gives_way_to_the_daemon(host):
     assert json.loads(trial.communicate(timeout=180)[0])["error"]["code"] == "trial.pool-due"
     host.until_ready()
     # The daemon keeps an empty lock file for every service that it has looked at.
-    traces = [line for line in list_traces(host).splitlines() if not line.startswith("/run/kvtierd/systemd/")]
+    # The guest sees the checkout too, which may lie in /tmp.
+    harmless = ("/run/kvtierd/systemd/", f"{CHECKOUT}/")
+    traces = [line for line in list_traces(host).splitlines() if not line.startswith(harmless)]
     assert [line for line in traces if "trial" in line] == []
     assert host.containers().keys() == {"kvtier-meta-main", "kvtier-engine-qwen3"}
 
