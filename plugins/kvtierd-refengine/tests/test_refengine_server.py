@@ -199,7 +199,7 @@ async def test_a_client_that_goes_away_frees_everything(stream: bool) -> None:
         ("completions", {"prompt": "x", "temperature": 0.7}, 400, "temperature", "temperature 0"),
         ("completions", {"prompt": "x", "n": 2}, 400, "n", "n=1"),
         ("completions", {"prompt": "x", "stop": ["a"]}, 400, "stop", "stop"),
-        ("completions", {"prompt": "x", "logprobs": 1}, 400, "logprobs", "logprobs"),
+        ("completions", {"prompt": "x", "logprobs": 1, "stream": True}, 400, "logprobs", "logprobs"),
         ("completions", {"prompt": "x", "stream": "yes"}, 400, "stream", "boolean"),
         ("chat/completions", {"messages": []}, 400, "messages", "at least 1"),
         (

@@ -4,17 +4,18 @@ from __future__ import annotations
 
 import time
 import uuid
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, Final, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, StrictBool, StrictInt, ValidationError
 
-from kvtierd_refengine.core import Usage
-from kvtierd_refengine.tokenizer import VOCABULARY_SIZE, chat_prompt, encode
+from kvtierd_refengine.core import Token, Usage
+from kvtierd_refengine.tokenizer import VOCABULARY_SIZE, chat_prompt, decode, encode
 
 _DEFAULT_COMPLETION_TOKENS: Final = 16  # OpenAI's default for completions
 _DEFAULT_CHAT_TOKENS: Final = 256
 _MAX_MESSAGES: Final = 1000
+_MAX_CANDIDATES: Final = 20
 
 
 class ApiError(Exception):
@@ -71,6 +72,11 @@ class _Request(BaseModel):
     tools: list[Any] | None = None
     response_format: dict[str, Any] | None = None
 
+    @property
+    def candidates(self) -> int:
+        """For how many candidates of each token the answer has the log-probabilities."""
+        return 0
+
     def refuse_unsupported(self) -> None:
         """Raises ``ApiError`` for what this engine does not do, rather than answering something else."""
         if self.temperature not in {None, 0}:
@@ -80,7 +86,10 @@ class _Request(BaseModel):
         for name, neutral in (("n", 1), ("best_of", 1)):
             if getattr(self, name) not in {None, neutral}:
                 raise ApiError(400, f"The reference engine only supports {name}={neutral}.", param=name)
-        for name in ("echo", "suffix", "stop", "logprobs", "tools"):
+        if self.logprobs and not self.candidates:
+            message = f"The reference engine gives up to {_MAX_CANDIDATES} logprobs, in a completion that is not streamed."
+            raise ApiError(400, message, param="logprobs")
+        for name in ("echo", "suffix", "stop", "tools"):
             if getattr(self, name):
                 raise ApiError(400, f"The reference engine does not support {name!r}.", param=name)
         if self.response_format not in (None, {"type": "text"}):
@@ -91,6 +100,11 @@ class CompletionRequest(_Request):
     """``POST /v1/completions``. A prompt is a text or a list of tokens (bytes)."""
 
     prompt: str | list[Annotated[StrictInt, Field(ge=0, lt=VOCABULARY_SIZE)]]
+
+    @property
+    def candidates(self) -> int:
+        wanted = int(self.logprobs or 0)
+        return wanted if 0 < wanted <= _MAX_CANDIDATES and not self.stream else 0
 
     def prompt_tokens(self) -> list[int]:
         return encode(self.prompt) if isinstance(self.prompt, str) else self.prompt
@@ -150,6 +164,19 @@ def parse_request(
     return request
 
 
+def logprobs_body(tokens: Sequence[Token]) -> dict[str, Any] | None:
+    """Returns a completion's ``logprobs``; ``None`` if none were asked for."""
+    if not any(each.candidates for each in tokens):
+        return None
+    return {
+        "tokens": [decode([each.token]) for each in tokens],
+        "token_logprobs": [each.candidates[each.token] for each in tokens],
+        "top_logprobs": [
+            {decode([token]): value for token, value in each.candidates.items()} for each in tokens
+        ],
+    }
+
+
 def usage_body(usage: Usage) -> dict[str, Any]:
     """Returns OpenAI's ``usage``, with the prompt's tokens by tier in the extra field ``kvtier``."""
     return {
@@ -177,9 +204,11 @@ class ResponseBuilder:
             "model": model,
         }
 
-    def whole(self, text: str, finish_reason: str, usage: Usage) -> dict[str, Any]:
+    def whole(
+        self, text: str, finish_reason: str, usage: Usage, logprobs: dict[str, Any] | None = None
+    ) -> dict[str, Any]:
         """Returns the body of a response that is not streamed."""
-        choice: dict[str, Any] = {"index": 0, "finish_reason": finish_reason, "logprobs": None}
+        choice: dict[str, Any] = {"index": 0, "finish_reason": finish_reason, "logprobs": logprobs}
         choice |= {"message": {"role": "assistant", "content": text}} if self._chat else {"text": text}
         kind = "chat.completion" if self._chat else "text_completion"
         return {**self._head, "object": kind, "choices": [choice], "usage": usage_body(usage)}

@@ -21,9 +21,10 @@ from kvtierd_refengine.api import (
     CompletionRequest,
     ResponseBuilder,
     error_body,
+    logprobs_body,
     parse_request,
 )
-from kvtierd_refengine.core import EngineCore, Event, Finished, QueueFullError, StoppingError, build
+from kvtierd_refengine.core import EngineCore, Event, Finished, QueueFullError, StoppingError, Token, build
 from kvtierd_refengine.l3attach import AttachState
 from kvtierd_refengine.l3store import BlockStore
 from kvtierd_refengine.l3tier import L3Tier, TierBusyError, TierOptions
@@ -327,7 +328,7 @@ class EngineServer:
             if refusal := core.refusal(len(prompt), max_tokens):
                 raise ApiError(400, refusal, param="messages" if kind is ChatRequest else "prompt")
             answer = ResponseBuilder(self._options.served_model_name, chat=kind is ChatRequest)
-            async with _submit_request(core, prompt, max_tokens, ignore_eos=request.ignore_eos) as events:
+            async with _submit_request(core, prompt, max_tokens, request) as events:
                 if request.stream:
                     wants_usage = request.stream_options is not None and request.stream_options.include_usage
                     return await _stream_response(http, answer, events, wants_usage=wants_usage)
@@ -356,7 +357,7 @@ class EngineServer:
 
 @contextlib.asynccontextmanager
 async def _submit_request(
-    core: EngineCore, prompt: list[int], max_tokens: int, *, ignore_eos: bool
+    core: EngineCore, prompt: list[int], max_tokens: int, request: CompletionRequest | ChatRequest
 ) -> AsyncIterator[asyncio.Queue[Event]]:
     """Submits a request and yields its event queue. Cancels it on exit, including a client disconnect.
 
@@ -371,7 +372,9 @@ async def _submit_request(
         loop.call_soon_threadsafe(events.put_nowait, event)
 
     try:
-        cancel = core.submit(prompt, max_tokens, ignore_eos=ignore_eos, sink=sink)
+        cancel = core.submit(
+            prompt, max_tokens, ignore_eos=request.ignore_eos, sink=sink, candidates=request.candidates
+        )
     except QueueFullError:
         raise ApiError(429, "Too many requests are waiting. Try again later.", code="queue_full") from None
     except StoppingError:
@@ -384,14 +387,15 @@ async def _submit_request(
 
 async def _collect_response(answer: ResponseBuilder, events: asyncio.Queue[Event]) -> web.Response:
     """Waits for all tokens and returns one JSON response. Raises ``ApiError`` if the request fails or is aborted."""
-    tokens: list[int] = []
+    tokens: list[Token] = []
     while not isinstance(event := await events.get(), Finished):
-        tokens.append(event.token)
+        tokens.append(event)
     if event.reason == FinishReason.ERROR:
         raise ApiError(500, "The engine failed on this request; its log says why.")
     if event.reason == FinishReason.ABORT:
         raise ApiError(503, "The engine stopped before the answer was complete.", code="stopping")
-    return web.json_response(answer.whole(decode(tokens), event.reason, event.usage))
+    text = decode([each.token for each in tokens])
+    return web.json_response(answer.whole(text, event.reason, event.usage, logprobs_body(tokens)))
 
 
 async def _stream_response(

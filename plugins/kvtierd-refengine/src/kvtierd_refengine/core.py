@@ -51,9 +51,10 @@ class Usage:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Token:
-    """One generated token."""
+    """One generated token, and the log-probabilities of the best candidates for its place."""
 
     token: int
+    candidates: dict[int, float] = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -88,6 +89,7 @@ class _Sequence:
     slots: list[int] = dataclasses.field(default_factory=list)
     blocks: list[FloatArray] = dataclasses.field(default_factory=list)
     position: int = 0  # tokens whose keys and values are in the blocks
+    candidates: int = 0  # whose log-probabilities each token is to have
     output: list[int] = dataclasses.field(default_factory=list)
     l1_blocks: int = 0
     l3_blocks: int = 0
@@ -162,7 +164,13 @@ class EngineCore:
         return None
 
     def submit(
-        self, prompt: Sequence[int], max_tokens: int, *, ignore_eos: bool, sink: Callable[[Event], None]
+        self,
+        prompt: Sequence[int],
+        max_tokens: int,
+        *,
+        ignore_eos: bool,
+        sink: Callable[[Event], None],
+        candidates: int = 0,
     ) -> Callable[[], None]:
         """Queues a request that passed ``refusal``; returns a function that cancels it.
 
@@ -176,6 +184,7 @@ class EngineCore:
             sink=sink,
             hashes=block_hashes(self.identity, prompt, self.model.block_size),
             arrived_seconds=time.monotonic(),
+            candidates=candidates,
         )
         with self._changed:
             if self._stopping:
@@ -357,7 +366,7 @@ class EngineCore:
         if token == END_OF_TEXT:
             self._finish(sequence, FinishReason.STOP)
             return False
-        self._send(sequence, Token(token))
+        self._send(sequence, Token(token, _list_candidates(scores, sequence.candidates)))
         if len(sequence.output) >= sequence.max_tokens:
             self._finish(sequence, FinishReason.LENGTH)
             return False
@@ -418,6 +427,15 @@ class EngineCore:
 
     def _blocks_for(self, tokens: int) -> int:
         return -(-tokens // self.model.block_size)
+
+
+def _list_candidates(scores: FloatArray, count: int) -> dict[int, float]:
+    """Returns the log-probabilities of the best tokens, given the scores of ``_OUTPUT_TOKENS``."""
+    if not count:
+        return {}
+    logprobs = scores - np.logaddexp.reduce(scores)
+    best = np.argsort(-scores, kind="stable")[:count]
+    return {int(_OUTPUT_TOKENS[index]): float(logprobs[index]) for index in best}
 
 
 def build(
