@@ -17,7 +17,8 @@ class StartFacts:
         cards: Cards of one data-parallel engine.
         stages: Pipeline stages.
         replicas: Data-parallel engines.
-        block_tokens: The unit of prefix cache hits.
+        block_tokens: The tokens of one block of the prefix cache.
+        blocks_per_hit: How many blocks make the unit of hits, as with context parallelism.
         max_request_tokens: The longest request that the engine accepts.
         used_memory_ratio: The share of the logged KV memory that the cache really takes.
         hybrid: What shows that the cache of a request is not proportional to its tokens.
@@ -40,6 +41,7 @@ class StartFacts:
     kv_heads: int | None = None
     head_cards: int | None = None
     family: str | None = None
+    blocks_per_hit: int | None = None
 
     def updated(self, later: StartFacts) -> StartFacts:
         """Returns a copy in which each field that ``later`` knows has the value from ``later``."""

@@ -89,7 +89,7 @@ class PoolSupport(Record):
     Attributes:
         obstacle: Why the pool can give no hit; empty if no reason is known.
         remedy: What removes the obstacle, and its price.
-        block_tokens: The unit of hits, if the model makes that larger than the engine's usual block.
+        block_tokens: The unit of hits, if the model or an option makes that larger than the engine's usual block.
     """
 
     obstacle: str = ""

@@ -166,11 +166,18 @@ def _read_config_for_engine(
 
 
 def _apply_support_to_log(request: SizeRequest, logged: TokenFigure) -> TokenFigure:
-    """Returns the log's figure with the driver's caveats, and the unit of hits if the model enlarges that."""
+    """Returns the log's figure with the driver's caveats, and the unit of hits if that is enlarged."""
     support = _query_engine_support(
         request, logged, logged.cards or 1, request.block_tokens or logged.block_tokens
     )
     logged = _with_conditions(logged, support.conditions)
+    if logged.blocks_per_hit > 1:
+        block_tokens = (
+            support.block_tokens or request.block_tokens or logged.block_tokens or DEFAULT_BLOCK_TOKENS
+        )
+        hit_tokens = logged.blocks_per_hit * block_tokens
+        note = f"with its context parallelism, this engine caches in blocks of {hit_tokens:,} tokens"
+        return dataclasses.replace(logged, hit_tokens=hit_tokens, notes=(*logged.notes, note))
     if support.block_tokens is None:
         return logged
     note = f"this model is cached in blocks of {support.block_tokens:,} tokens"
@@ -245,6 +252,8 @@ def _choose_block_tokens(given: int | None, result: Estimate) -> int:
         result.disagreements.append(
             f"the log's block size is {logged:,}, but hits are counted with --block-size {given}"
         )
+    if hybrid and unit_of_hits:
+        return max(hybrid, unit_of_hits)
     return hybrid or unit_of_hits or given or logged or DEFAULT_BLOCK_TOKENS
 
 

@@ -48,6 +48,7 @@ class TokenFigure:
     engines: tuple[tuple[str, TokenFigure], ...] = ()
     state_bytes: int = 0  # recurrent state per block: part of bytes_per_token, not of bytes_on_cards
     hit_tokens: int | None = None  # the unit of hits, if that is a multiple of the engine's block
+    blocks_per_hit: int = 1  # by the log's context parallelism
     model: ModelCache = dataclasses.field(default_factory=ModelCache)
 
     @property

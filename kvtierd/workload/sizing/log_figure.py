@@ -95,6 +95,7 @@ class LogFigureCalculator:
             cards=cards,
             stages=self._facts.stages,
             block_tokens=self._facts.block_tokens,
+            blocks_per_hit=self._facts.blocks_per_hit or 1,
             # Only an engine that can use the pool states ``head_cards``.
             model=ModelCache(kind=self._facts.cache_kind or "unknown", family=self._facts.family or "")
             if self._facts.head_cards

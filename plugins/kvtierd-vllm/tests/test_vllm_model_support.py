@@ -35,6 +35,10 @@ def launch(args=None, config=None, **changes):
         ({"model_type": "deepseek_v4"}, "0.23.0", {"block-size": 128}, 16384),
         ({"model_type": "deepseek_v41"}, "0.30.0", {"block-size": 128}, None),
         ({"model_type": "qwen3", "num_hidden_layers": 4}, "0.23.0", {}, None),
+        (LLAMA, "0.30.0", {"decode-context-parallel-size": 2}, 256),
+        (LLAMA, "0.30.0", {"prefill-context-parallel-size": 2}, None),
+        (LLAMA, "0.23.0", {"prefill-context-parallel-size": 2, "decode-context-parallel-size": 2}, 512),
+        ({"model_type": "deepseek_v4"}, "0.30.0", {"decode-context-parallel-size": 2}, 8192),
     ],
 )
 def test_the_block(config, version, args, block_tokens):

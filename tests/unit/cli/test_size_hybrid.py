@@ -61,3 +61,24 @@ def test_a_log_of_vllm_ascend_counts_a_single_head_once(
     log = tmp_path / "start.log"
     log.write_text("".join(f"INFO 01-02 03:04:05 [core.py:1] {line}\n" for line in lines))
     assert size.json("--log", log)["bytes_per_token"] == counted_cards * 16384
+
+
+@pytest.mark.parametrize(
+    ("version", "settings", "hit_tokens"),
+    [
+        ("0.30.0", "decode_context_parallel_size=16", 2048),
+        ("0.30.0", "prefill_context_parallel_size=2", 128),
+        ("0.23.0", "prefill_context_parallel_size=2, decode_context_parallel_size=2", 512),
+    ],
+)
+def test_context_parallelism_enlarges_the_unit_of_hits(size, tmp_path, version, settings, hit_tokens):
+    lines = [
+        f"Initializing a V1 LLM engine (v{version}) with config: tensor_parallel_size=16, {settings}, device_config=npu",
+        "Available KV cache memory: 1.00 GiB",
+        "GPU KV cache size: 65,536 tokens",
+    ]
+    log = tmp_path / "start.log"
+    log.write_text("".join(f"INFO 01-02 03:04:05 [core.py:1] {line}\n" for line in lines))
+    trace = tmp_path / "trace.jsonl"
+    trace.write_text((json.dumps({"prompt": list(range(5000))}) + "\n") * 2)
+    assert f'"block_tokens": {hit_tokens},' in json.dumps(size.json("--log", log, "--trace", trace))

@@ -27,6 +27,7 @@ _CONNECTOR_HAS_MANAGER_SINCE: Final = (0, 20)  # vLLM's hybrid KV cache manager,
 _MANAGER_IS_DEFAULT_SINCE: Final = (0, 22)  # before, vLLM turns the manager off for any connector
 _BLOCK_FITS_STATE_SINCE: Final = (0, 30)  # before, the keys alone are matched to the state's matrix
 _SMALL_COMPRESSED_BLOCKS_SINCE: Final = (0, 23)
+_PREFILL_KEEPS_BLOCKS_SINCE: Final = (0, 30)  # before, its context parallelism enlarges them too
 _USUAL_BLOCK_TOKENS: Final = 128
 _COMPRESSED_BLOCK_SIZES: Final = (32, 64, 128)  # the first replaces any other
 _COMPRESSION_RATIO: Final = 128  # DeepSeek-V4's highest: one entry of a block stands for so many tokens
@@ -60,7 +61,8 @@ def judge_model(
 def judge_engine(context: EngineContext, transfer: TransferOptions) -> PoolSupport:
     """Returns the result of ``judge_model`` for an engine's settings.
 
-    The block size is left out if the version is unknown, or an option changes the layers' sizes.
+    Context parallelism enlarges the unit of hits. That is left out if the version is unknown, or an option changes the
+    layers' sizes.
     """
     options = options_in_effect(context)
     support = judge_model(
@@ -72,7 +74,23 @@ def judge_engine(context: EngineContext, transfer: TransferOptions) -> PoolSuppo
     has_other_sizes = any(options.get(name, "auto") != "auto" for name in _SIZE_OPTIONS)
     if has_other_sizes or parse_release(context.version) is None:
         return support.model_copy(update={"block_tokens": None})
-    return support
+    blocks = count_blocks_per_hit(
+        context.version,
+        decode=read_count(options, "decode-context-parallel-size", Remarks()),
+        prefill=read_count(options, "prefill-context-parallel-size", Remarks()),
+    )
+    if blocks == 1 or support.obstacle:
+        return support
+    block_tokens = support.block_tokens or read_count(
+        options, "block-size", Remarks(), default=_USUAL_BLOCK_TOKENS
+    )
+    return support.model_copy(update={"block_tokens": blocks * block_tokens})
+
+
+def count_blocks_per_hit(version: str | None, *, decode: int, prefill: int) -> int:
+    """Returns how many blocks make one unit of hits with these context-parallel sizes."""
+    release = parse_release(version) or NEWEST_FORM.first
+    return decode if release >= _PREFILL_KEEPS_BLOCKS_SINCE else decode * prefill
 
 
 def needs_hybrid_manager(context: EngineContext, transfer: TransferOptions) -> bool:

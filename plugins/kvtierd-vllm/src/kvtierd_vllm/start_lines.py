@@ -6,7 +6,7 @@ import re
 from typing import Final
 
 from kvtierd.plugin_api import ModelCache, StartFacts
-from kvtierd_vllm.model_support import DEEPSEEK_V4
+from kvtierd_vllm.model_support import DEEPSEEK_V4, count_blocks_per_hit
 
 # Each costs one pass over the log, and none may occur in the lines that a serving engine repeats.
 MARKERS: Final = (
@@ -21,6 +21,7 @@ _BLOCK: Final = re.compile(
 )
 _LENGTH: Final = re.compile(r"Maximum concurrency for (\d[\d,]{0,14}) tokens")
 _OVERRIDE: Final = re.compile(r"num_gpu_blocks=([1-9]\d{0,11}) with num_gpu_blocks_override=([1-9]\d{0,11})")
+_VERSION: Final = re.compile(r"LLM engine \(v([\d.]{3,20})")
 _MODEL: Final = re.compile(r"(?:\bmodel(?:=|': )'|Resolved architecture: )([^'\s]{1,300})")
 _HYBRID_SIGNS: Final = {
     "mamba page size": "recurrent layers",
@@ -56,9 +57,12 @@ def read_start(text: str) -> StartFacts | None:
         # vLLM Ascend's connector stores a head once, however many cards hold it. Context parallelism splits tokens.
         splits = _parse_int_setting(text, "decode_context_parallel_size") or 1
         head_cards = max(1, (tensor or 1) // splits) if "device_config=npu" in text else None
+        version = _VERSION.search(text)
+        blocks_per_hit = count_blocks_per_hit(version[1] if version else None, decode=splits, prefill=context)
         return facts.updated(
             StartFacts(
                 head_cards=head_cards,
+                blocks_per_hit=blocks_per_hit if blocks_per_hit > 1 else None,
                 begins="server" if is_server else "engine",
                 cards=(tensor or 1) * (stages or 1) * context if tensor or stages else None,
                 stages=stages or (1 if tensor else None),
