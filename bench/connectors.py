@@ -32,6 +32,7 @@ from bench.slow_saves import SAVE_SECONDS, SlowSaves, slow_saves
 from kvtierd.cli.progress import ProgressLine
 from kvtierd.cli.workload.demo import CPU_SETTINGS, HUB_MODEL
 from tests.engines.model_kinds import model_of_kind
+from tests.support.environments import hub_model
 from tests.support.nodes import SettingsData, merge
 
 T = TypeVar("T")
@@ -320,7 +321,6 @@ def rows_of(title: str, samples: Samples) -> list[Row]:
 
 
 def _directory_of(model: str) -> Path:
-    """A model of huggingface.co is fetched once, so that no start waits for the network."""
     if model == TINY:
         directory = CACHE / "models" / "tiny-0"
         subprocess.run([PYTHON, "-P", tiny_model.__file__, directory], check=True, timeout=300)
@@ -329,11 +329,7 @@ def _directory_of(model: str) -> Path:
         return model_of_kind(WINDOW)
     if Path(model).is_dir():
         return Path(model).absolute()
-    code = "import sys, huggingface_hub as hub; print(hub.snapshot_download(sys.argv[1], allow_patterns=sys.argv[2:]))"
-    command = [PYTHON, "-c", code, model, "*.json", "*.txt", "*.safetensors"]
-    return Path(
-        subprocess.run(command, check=True, timeout=900, stdout=subprocess.PIPE, text=True).stdout.strip()
-    )
+    return hub_model(model)
 
 
 def main() -> None:

@@ -63,6 +63,11 @@ HEALING = StateFormat(
     holds="which engines may hold wrong blocks, and which of their failed loads were counted or stay unconfirmed",
     when_lost="only the peers and the ends of the engines' logs tell of wrong blocks",
 )
+HIT_PROOFS = StateFormat(
+    "hit-proofs.json",
+    holds="the last proof of each engine's hits, and the key of its probes",
+    when_lost="no engine is proved before its next start, and one that was convicted gets the pool again then",
+)
 LOG_POSITIONS = StateFormat(
     "log-positions.json",
     holds="how far MemCache's logs were read",

@@ -58,7 +58,7 @@ def attach(
     deadline: DeadlineOption = 60.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Attach L3 to an engine again.
+    """Attach L3 to an engine again, also against a proof that has found its hits wrong.
 
     JSON: as detach.
     """

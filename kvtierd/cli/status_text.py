@@ -83,6 +83,10 @@ def _render_sections(
     serves = in_full or any(unit.kind == "engine" and unit.pid for unit in reply.units)
     if serves and reply.HasField("curve"):
         parts.append(styled_text(_curve_line(reply.curve, in_full=in_full)))
+    if in_full:
+        parts += [
+            styled_text(_proof_line(unit, reply.at)) for unit in reply.units if unit.HasField("hit_proof")
+        ]
     parts += _benefit_lines(reply.benefits if serves else (), in_full=in_full)
     parts += [styled_text(line, style="cyan") for line in _decision_lines(reply, in_full=in_full)]
     parts += [styled_text(f"note: {note}", style="yellow") for note in reply.notes]
@@ -93,6 +97,13 @@ def _render_sections(
         for problem in deduplicate_causes(reply.problems).values()
     ]
     return parts[:-1] if parts[-1] == "" else parts
+
+
+def _proof_line(unit: pb.Unit, now_unix_seconds: float) -> str:
+    proof = unit.hit_proof
+    age = f" {format_duration(max(0.0, now_unix_seconds - proof.at))} ago" if proof.HasField("at") else ""
+    detail = f" ({proof.detail})" if proof.detail and proof.verdict != "wrong" else ""  # a problem has that
+    return f"{unit.id}: proof of hits{age}: {proof.verdict}{detail}"
 
 
 def _benefit_lines(benefits: Sequence[pb.PoolBenefit], *, in_full: bool) -> list[RenderableType]:

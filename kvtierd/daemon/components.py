@@ -110,6 +110,15 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             problems=parts.guards.problems,
             notes=parts.guards.notes,
         ),
+        # Before all that waits for a proof, so that a started engine's never looks as if it were not due.
+        Component(
+            name="hit-proofs",
+            step=parts.hit_proofs.run_round,
+            topic=Topic.WRONG_BLOCKS,
+            problems=parts.hit_proofs.problems,
+            notes=parts.hit_proofs.notes,
+            cancel=parts.hit_proofs.cancel,
+        ),
         # The healer again, so that peers hear in the same round that a suspect has ended.
         Component(name="healer-report", step=lambda _: parts.healer.run_round(), needs=("healer",)),
         Component(

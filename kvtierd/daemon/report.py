@@ -67,6 +67,7 @@ class NodeState:
     halted_restarts: Mapping[str, str] = dataclasses.field(default_factory=dict)
     waiting_restarts: Mapping[str, str] = dataclasses.field(default_factory=dict)
     units_with_new_settings: Collection[str] = ()  # of those with a failed start
+    hit_proofs: Mapping[str, pb.HitProof] = dataclasses.field(default_factory=dict)
     edit_note: str = ""
     units_by_client_pid: Mapping[int, str] = dataclasses.field(default_factory=dict)
     saves_paused: bool = False
@@ -107,6 +108,8 @@ def _status_unit_message(view: UnitView, state: NodeState) -> pb.Unit:
     unit.failed_starts.CopyFrom(
         pb.FailedStarts(count=view.failed_starts, error=_escape_invalid_utf8(view.start_error), advice=advice)
     )
+    if view.id in state.hit_proofs:
+        unit.hit_proof.CopyFrom(state.hit_proofs[view.id])
     unit.other_parts.extend(part_messages(state.other_parts.get(view.id, {})))
     return unit
 

@@ -133,6 +133,7 @@ class NodeSources:
                 and unit.on_failed_load != "unknown"
             ):
                 observation = observation.model_copy(update={"failed_loads": 0})
+            proof = node.proofs.records.get(unit.id) if view.started else None
             engine = EngineSnapshot(
                 unit.id,
                 instance=view.instance if view.pid is not None else None,
@@ -147,7 +148,11 @@ class NodeSources:
                 has_stopped_dialling=self._link.has_stopped_dialling(unit.id),
                 can_switch_l3=unit.talk is not None and bool(unit.talk.l3_detach),
                 l3_detached=node.detached.is_detached(view.id, view.instance),
-                pool_lost=bool(node.guards.why_no_pool(unit.id, view.instance)),
+                pool_lost=bool(
+                    node.guards.why_no_pool(unit.id, view.instance) or node.proofs.why_convicted(unit.id)
+                ),
+                proof_verdict=proof.verdict.value if proof else "",
+                proof_unix_seconds=proof.at_unix_seconds or None if proof else None,
                 hash_seed=unit.env.get(HASH_SEED),
                 l2_capacity_bytes=unit.l2_bytes,
                 hung=self._monitor.hangs.hang_reason(unit.id),

@@ -9,6 +9,7 @@ from kvtierd.base.clock import unix_seconds
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.tasks import TaskFailure, repeated_failures
 from kvtierd.base.wording import join_names, pluralize, unit_name
+from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.component_table import ComponentTable
 from kvtierd.daemon.report import (
     NodeState,
@@ -103,6 +104,7 @@ class StatusCollector:
                 r.unit: r.detail for r in node.restarts.requests if r.state == "waiting" and r.detail
             },
             units_with_new_settings={v.id for v in views if v.start_error and self.has_new_settings(v.id)},
+            hit_proofs=hit_proof_messages(node, views),
             edit_note=self.settings_watch.note,
             units_by_client_pid={pid: c.unit for c in self.pool.recovery.clients.values() for pid in c.pids},
             saves_paused=self.pool.saves_paused,
@@ -125,6 +127,22 @@ class StatusCollector:
     def change_notes(self) -> list[str]:
         """Returns what is unfinished of a change on this node, for the status of the cluster."""
         return self.table.change_notes()
+
+
+def hit_proof_messages(node: Node, views: Sequence[UnitView]) -> dict[str, pb.HitProof]:
+    """Returns the last proof of each running engine, and the pending one of each that has started."""
+    messages = {}
+    for view in views:
+        record = node.proofs.records.get(view.id)
+        if record is not None and view.pid is not None and (view.started or not record.is_pending):
+            messages[view.id] = pb.HitProof(
+                verdict=record.verdict,
+                detail=record.detail,
+                at=record.at_unix_seconds or None,
+                takes_probes=bool(node.guards.report_of(view.id).probe_field),
+                prompt_tokens=record.prompt_tokens,
+            )
+    return messages
 
 
 # -- problems and notes that no component words itself

@@ -44,6 +44,7 @@ from kvtierd.engines.output_parser import logs_client_text
 from kvtierd.engines.patches import remove_markers
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.proof import GenerationProof
+from kvtierd.engines.verify.watch import HitProofWatch
 from kvtierd.errors import ActionError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node import homes
@@ -62,7 +63,7 @@ from kvtierd.node.stores.adjustments import adjustments_file, read_adjustments
 from kvtierd.node.stores.identities import IdentityStore, UnprovenLoad
 from kvtierd.observe.observer import Observer
 from kvtierd.observe.snapshot import Snapshot
-from kvtierd.plan.engine import EngineDriver
+from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.plan.engines.pool_guard import with_pool_behind_guard
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.plan.units import META_ID
@@ -160,12 +161,15 @@ class Wiring:
         self.proof = GenerationProof(probes, self._warn_of_embedding_with_pool)
         self.loads = LoadCheck(node, identities, self._report_wrong_blocks)
         self.identity = IdentityController(node, identities, self.loads, self.starts.old_key_plan)
-        self.engines = engines = EngineMonitor(node, pool, probes, lambda: self.healer.incidents.open)
+        self.engines = engines = EngineMonitor(
+            node, pool, probes, lambda: self.healer.incidents.open, self._without_proofs
+        )
         self.l3 = L3Control(node, pool, engines.scraper, identities, lambda unit: unit in replaced.runs)
         replaced: ReplacedWeights = ReplacedWeights(node, engines.scraper, self.l3)
         self.healer: Healer = Healer(
             node, pool, self.identity, engines.lines.failed_loads, replaced, self._why_healing_waits
         )
+        self.hit_proofs = HitProofWatch(node, self.l3, self._why_proof_waits, self.healer.report_wrong_hits)
         self.edited_options = EditedOptions(node, self.attempts)
         self.multi_host = MultiHostEngines(node)
         self.guards = GuardWatch(node, self.multi_host.other_parts)
@@ -310,6 +314,7 @@ class Wiring:
             gateway=self.gateway,
             operations=self.operations,
             l3=self.l3,
+            hit_proofs=self.hit_proofs,
             reload=self.reload,
             preview=self.applier.preview,
         )
@@ -492,6 +497,7 @@ class Wiring:
             engine_keys=self.identity.local_keys,
             part_runs=self.multi_host.local_runs,
             incidents=self.healer.incidents.all,
+            proofs=self.hit_proofs.local_facts(),
         )
         facts = self.attempts.add_facts(facts)
         facts = self.changes.follower_halts.add_facts(facts)
@@ -545,6 +551,7 @@ class Wiring:
         record_keys = await self.gateway_keys.prepare_start(spec)
         record_keys()  # at once, since no process with the old keys is left
         spec = await self.identity.prepare(self.starts.redirect(spec))
+        self.hit_proofs.prepare(spec)
         driver = self._find_driver(spec.plugin or "")
         # A guard that cannot be heard gets no pool.
         spec = with_pool_behind_guard(spec, driver, offers_pool=not self.node.guards.is_left_over(spec.id))
@@ -593,12 +600,24 @@ class Wiring:
         return self.gateway.drain_before_stop(unit_id) or self.multi_host.why_not_stop(unit_id)
 
     def _why_unfit(self, unit_id: str) -> str:
-        """Returns why an engine must get no requests (it is hung, or another part is broken), or ""."""
-        return (
-            "it is hung"
-            if self.engines.hangs.hang_reason(unit_id)
-            else self.multi_host.broken_reason(unit_id)
-        )
+        """Returns why an engine must get no requests (a hang, a broken part, or the proof of its hits), or ""."""
+        if self.engines.hangs.hang_reason(unit_id):
+            return "it is hung"
+        return self.multi_host.broken_reason(unit_id) or self.hit_proofs.why_unfit(unit_id)
+
+    def _why_proof_waits(self, unit_id: str) -> str:
+        """Returns why the pool would give the engine's probes no hit now, or ""."""
+        del unit_id
+        if self.healer.incidents.open:
+            return "wrong blocks are being removed"
+        pool_view = self.pool.pool_view
+        is_closed = self.pool.is_unready and (pool_view.state == "down" or pool_view.phase == "recovering")
+        if is_closed or self.pool.saves_paused:
+            return "the pool is not ready"
+        return ""
+
+    def _without_proofs(self, unit_id: str, observation: EngineObservation) -> EngineObservation:
+        return self.hit_proofs.without_proofs(unit_id, observation)
 
     async def _explain_crash(self, spec: UnitSpec, process: UnitProcess, lines: Sequence[str]) -> str:
         return await explain_crash(self.node, self.engines.lines, spec, process, lines)

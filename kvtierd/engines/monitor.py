@@ -42,7 +42,9 @@ class EngineMonitor:
         pool: PoolLink,
         probes: EngineProbes,
         open_incidents: Callable[[], Sequence[Incident]],
+        without_proofs: Callable[[str, EngineObservation], EngineObservation] = lambda _unit_id, seen: seen,
     ) -> None:
+        self._without_proofs = without_proofs
         self._node = node
         self.benefits = BenefitWatch(node, pool)
         self.handovers = HandoverWatch(node)
@@ -117,6 +119,7 @@ class EngineMonitor:
 
     def _adjust_observation(self, unit_id: str, observation: EngineObservation) -> EngineObservation:
         """Returns the observation without kvtierd's probes, and without handovers among L3's figures."""
+        observation = self._without_proofs(unit_id, observation)
         return self.handovers.without_handovers(unit_id, self.hangs.without_probes(unit_id, observation))
 
     async def close(self) -> None:

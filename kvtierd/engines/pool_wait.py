@@ -191,10 +191,14 @@ class PoolWait:
         use = self._pool_use_of(spec)
         others = self._other_parts(spec)
         runs_with_l3_off = use is PoolUse.L3_OFF
-        view = node.view(spec.id) if others or use is not PoolUse.USUAL else None
+        is_convicted = node.proofs.must_run_without_pool(spec) and not self._remote_head_node(spec)
+        view = node.view(spec.id) if others or is_convicted or use is not PoolUse.USUAL else None
         if view is None:
             node.supervisor.set_problem(spec.id, PROBLEM_SOURCE, None)
             return spec
+
+        if is_convicted:
+            return self._keep_off_pool(spec, plan, view, runs_with_l3_off=runs_with_l3_off)
 
         why = self._why_no_pool(spec, node.units()) or self._why_no_pool_elsewhere(spec)
         if runs_with_l3_off:
@@ -219,6 +223,28 @@ class PoolWait:
         needs_restart = bool(view.pid) and wants_l3_off != runs_with_l3_off and node.has_tried_planning
         self._update_restart_request(view, head, l3_off=wants_l3_off, wanted=needs_restart)
         return without_pool(spec, self._find_driver(spec), plan.files) if wants_l3_off else spec
+
+    def _keep_off_pool(
+        self, spec: UnitSpec, plan: NodePlan, view: UnitView, *, runs_with_l3_off: bool
+    ) -> UnitSpec:
+        """Returns the specification with L3 off for an engine whose hits were wrong, and has it restarted with that."""
+        node = self._node
+        node.supervisor.set_problem(spec.id, PROBLEM_SOURCE, None)  # the proof reports it
+        if why_needs_pool(spec, node.settings, self._find_driver(spec)):
+            return spec
+        wait = self._waits[spec.id]
+        is_queued = wait.restart is not None and wait.restart.is_pending
+        if view.pid and not runs_with_l3_off and not is_queued:
+            restart = Restart(
+                spec.id,
+                "recovery",
+                "its hits were wrong",
+                drain=False,
+                target=RestartTarget.RUNNING,
+                urgent=True,
+            )
+            wait.restart = node.queue_restart(restart)
+        return without_pool(spec, self._find_driver(spec), plan.files)
 
     def _report_problem(self, spec: UnitSpec, view: UnitView, problem: str) -> None:
         """Sets the pool problem of a running engine that should use the pool; otherwise, or with "", clears it."""

@@ -19,6 +19,7 @@ from kvtierd.node.restart_queue import Restart, RestartQueue
 from kvtierd.node.stores.applied_settings import AppliedSettings
 from kvtierd.node.stores.detached_engines import WEIGHTS_GUARD, DetachedEngines
 from kvtierd.node.stores.guard_reports import GuardReports
+from kvtierd.node.stores.hit_proofs import HitProofs, ProofVerdict
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.engines.pool_wait import spanned_nodes
 from kvtierd.plan.model import NodePlan, PoolPlan, UnitSpec
@@ -88,6 +89,7 @@ class Node:
         applied: The settings that the units run with, and the last changes.
         detached: The engines whose L3 an operator or the policy has detached.
         guards: What the engines' pool guards report.
+        proofs: What the proofs of the engines' hits have found.
         paused: The operator's reason for pausing the node; ``None`` when it is not paused.
     """
 
@@ -115,6 +117,7 @@ class Node:
     applied: AppliedSettings = dataclasses.field(init=False)
     detached: DetachedEngines = dataclasses.field(init=False)
     guards: GuardReports = dataclasses.field(init=False)
+    proofs: HitProofs = dataclasses.field(init=False)
     paused: str | None = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
@@ -122,6 +125,7 @@ class Node:
         self.applied = AppliedSettings(self.state_dir, self.events.report_damaged_file)
         self.detached = DetachedEngines(self.state_dir / L3_DETACHED.name, self.events.report_damaged_file)
         self.guards = GuardReports(self.state_dir)
+        self.proofs = HitProofs(self.state_dir, self.events.report_damaged_file)
         try:
             self.paused = (self.state_dir / PAUSE_FILE).read_text(encoding="utf-8")
         except OSError:
@@ -271,8 +275,15 @@ class Node:
         """Returns the unit as last seen, or ``None`` for an unknown id."""
         return self.supervisor.view(unit_id)
 
+    def is_being_proved(self, unit_id: str) -> bool:
+        """Returns whether the first proof of a started engine's hits is under way, which takes seconds."""
+        view = self.view(unit_id) if self.proofs.verdict_of(unit_id) is ProofVerdict.RUNNING else None
+        return view is not None and view.started
+
     def missing_l3_note(self, view: UnitView) -> str:
-        """Returns a status note for a running engine whose L3 is detached, or lost to its guard; else ""."""
+        """Returns a status note for a running engine whose L3 is detached, or lost to its guard or proof; else ""."""
+        if view.pid is not None and self.proofs.why_convicted(view.id):
+            return "without L3: its hits were wrong"
         if cause := self.guards.why_no_pool(view.id, view.instance):
             return f"without L3: {cause}"
         if view.pid is None or not self.detached.is_detached(view.id, view.instance):

@@ -192,7 +192,8 @@ class EngineSnapshot:
         has_stopped_dialling: It reaches the endpoint and could reconnect, but has not tried for a while.
         can_switch_l3: L3 can be attached and detached at run time.
         l3_detached: An operator or the policy detached L3.
-        pool_lost: Its guard keeps it from the pool, or is not loaded.
+        pool_lost: Its guard or its proof keeps it from the pool, or its guard is not loaded.
+        proof_verdict, proof_unix_seconds: Of the last proof of its hits.
         hash_seed: Its PYTHONHASHSEED, where relevant; "" if known to be unset.
         windows: Token counts by window length in seconds and tier.
         failed_loads, failed_loads_windows: Failed KV loads from L3, in total and by window.
@@ -252,6 +253,8 @@ class EngineSnapshot:
     handovers: HandoverState = "unknown"
     discards_failed_loads: bool = False
     pool_lost: bool = False
+    proof_verdict: str = ""
+    proof_unix_seconds: float | None = None
 
     @property
     def has_l3(self) -> bool:

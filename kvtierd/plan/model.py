@@ -279,7 +279,8 @@ class EnginePatch(Record):
         guards_pool: The engine gets the pool only through the patch. kvtierd starts it as with L3 off, and passes the
             driver's ``pool_options`` with their values as a JSON list in ``KVTIERD_POOL_ARGS``, for the patch to put back.
             The marker is a JSON object: ``in_effect``, the counts ``failed_loads`` and ``late_saves``, and ``pool_lost``,
-            which has the cause for each process that keeps the engine from the pool.
+            which has the cause for each process that keeps the engine from the pool. With ``probe_field`` it takes
+            the probes and orders of the proof of hits, whose formats are in docs/design/hit-proof.md.
     """
 
     name: str

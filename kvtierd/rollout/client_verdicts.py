@@ -37,7 +37,12 @@ class ClientVerdicts:
         for unit, unit_record in self._record.engines.items():
             source = self._traffic.engine_of(unit)
             view = self._node.view(unit)
-            if source is None or view is None or view.instance != unit_record.good_instance:
+            if view is None or view.instance != unit_record.good_instance:
+                continue
+            if evidence := self._node.proofs.why_convicted(unit):
+                self._record_failure(unit, evidence, "its change makes the hits wrong")
+            # Clients that are served say nothing for the change while the proof speaks against it, or may yet.
+            if source is None or evidence or self._node.is_being_proved(unit):
                 continue
             record = source.watch.record
             if record.setup.get(self._node.name) != view.instance:
@@ -53,20 +58,27 @@ class ClientVerdicts:
     def record_turned_away(self, units: Collection[str], cause: str) -> None:
         """Marks the last change of each of these engines as failed, with a warning event for each."""
         for unit in units:
-            record = self._record.get_or_empty(unit)
-            if record.last_change is not None:
-                record.record_turned_away(cause)
-                text = "its change turns the clients away, and is halted for the other units"
-                self._node.events.add("warning", "engine.change-failed", text, unit=unit)
+            self._record_failure(unit, cause, "its change turns the clients away")
+
+    def _record_failure(self, unit: str, cause: str, summary: str) -> None:
+        record = self._record.get_or_empty(unit)
+        if record.last_change is not None:
+            record.record_turned_away(cause)
+            text = f"{summary}, and is halted for the other units"
+            self._node.events.add("warning", "engine.change-failed", text, unit=unit)
 
     def awaits_clients(self, unit: str) -> bool:
-        """Returns whether a changed engine must keep the turn, since clients may yet show the change to be bad."""
+        """Returns whether a changed engine must keep the turn, since clients or its proof may yet fail the change."""
         source = self._traffic.engine_of(unit)
         record = self._record.get_or_empty(unit)
-        if source is None or not source.watch.record.changed_nodes:
-            return False
         has_new_change = record.last_change is not None or record.tried_change is not None
         if not has_new_change:
+            return False
+        # A conviction fails the change in the next round, and so ends this wait.
+        is_failing = record.last_change is not None and bool(self._node.proofs.why_convicted(unit))
+        if is_failing or self._node.is_being_proved(unit):
+            return True
+        if source is None or not source.watch.record.changed_nodes:
             return False
         watch = source.watch
         if not watch.is_ready:

@@ -82,7 +82,10 @@ class SettingsRecorder:
             self._has_accepted_file = True
             BootRecord(node.runtime_dir).end_fallback()
         units = [(view.id, view.state, view.instance, view.stale) for view in node.supervisor.views()]
-        recorded_runs = [engine.good_instance for engine in self._changes.engines.values()]
+        recorded_runs = [
+            (engine.good_instance, node.proofs.verdict_of(unit))
+            for unit, engine in self._changes.engines.items()
+        ]
         changed_unix_seconds = self._bad_change_unix_seconds()
         service = (self._is_pool_up(), changed_unix_seconds is None, _is_lasting_outage(changed_unix_seconds))
         # All that ``_refresh_history`` reads and that can change.
@@ -222,6 +225,8 @@ class SettingsRecorder:
             return is_standby or any(self._matches_entry(unit, entry) for entry in self.history.entries)
         if self._changes.get_or_empty(unit.id).turns_clients_away:
             return False  # also when the clients have given up
+        if self._node.is_being_proved(unit.id) or self._node.proofs.why_convicted(unit.id):
+            return False
         if unit.kind == "engine" and self._changes.get_or_add(unit.id).good_instance != view.instance:
             return False  # the weights of this run are still being read
         # Not ``view.stale``: that is of the old plan until the supervisor's next step.

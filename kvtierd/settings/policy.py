@@ -78,6 +78,15 @@ class PolicySettings(Section):
         21600.0, description="interval at which advice is repeated while it applies"
     )
 
+    prove_hits: bool = Field(
+        True,
+        description="after each start, compare an engine's hits with a computed answer, and take the pool from it if"
+        " they are wrong",
+    )
+    prove_every: Duration = Field(
+        900.0, ge=1.0, description="interval at which that proof is repeated in an engine with the pool guard"
+    )
+
     grow_turnovers: float = Field(
         1.0, gt=0, description="pool-small: minimum turnovers per hour for the pool to count as too small"
     )

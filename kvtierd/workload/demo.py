@@ -164,10 +164,10 @@ class DemoNode:
         unit = self.client.control_unit(self._engine_name, "ACTION_RESTART", self._ready_seconds).unit
 
         def is_engine_ready(reply: pb.StatusReply) -> bool:
-            return any(current.id == unit.id and current.state == "ready" for current in reply.units)
+            current = next((each for each in reply.units if each.id == unit.id), pb.Unit())
+            return current.state == "ready" and current.hit_proof.verdict != "running"
 
-        if unit.state != "ready":
-            self.wait_for("the engine's restart", is_engine_ready)
+        self.wait_for("the engine's restart", is_engine_ready)
 
     def kill_metaservice(self) -> None:
         """Kills the MetaService with SIGKILL, and waits until the node is ready with a new MetaService."""
@@ -307,6 +307,8 @@ def readiness_obstacle(reply: pb.StatusReply) -> str:
             return f"{unit.id} is starting"
         if unit.state != "ready":
             return state_sentence(unit.id, unit.state, unit.reason)
+        if unit.hit_proof.verdict in {"waiting", "running"}:
+            return f"the hits of {unit.id} are being proved"
     if reply.problems:
         return reply.problems[0]
     if reply.saves_paused:

@@ -23,6 +23,8 @@ from kvtierd.cli import main
 from kvtierd.cli.workload.demo import DemoPass, HitTokens, _print_json
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.doctor.bundle import Bundle, BundlePart
+from kvtierd.engines.verify.steps import Proof
+from kvtierd.engines.verify.verdict import VerifyFault, VerifyStep
 from kvtierd.host.view import HostView
 from kvtierd.node.planning.inputs import read_inventory
 from kvtierd.plan.adjustments import AddedHolder, Adjustments
@@ -39,8 +41,6 @@ from kvtierd.workload.compare.sequence import ComparisonResult
 from kvtierd.workload.report.plots import RenderedPlot
 from kvtierd.workload.report.write import Report
 from kvtierd.workload.stream import Completion
-from kvtierd.workload.verify.proof import Proof
-from kvtierd.workload.verify.verdict import VerifyFault, VerifyStep
 from tests.compat.fake_daemon import fake_daemon, filled
 from tests.compat.json_fields import json_fields
 from tests.compat.settings_keys import LEAST
@@ -328,7 +328,7 @@ def _send_load(directory: Path, note: Note) -> None:
     note("bench aisbench-config", *load, *config)
     steps = (VerifyStep("cold", TierTokens(prompt=4, l1=1, l2=1, l3=1, computed=1), "t", 1.0),)
     proof = Proof("e", 7, steps, VerifyFault("partly-restored", "why", "do"), ("a remark",))
-    with mock.patch("kvtierd.workload.verify.proof.verify_engine", mock.AsyncMock(return_value=proof)):
+    with mock.patch("kvtierd.engines.verify.steps.verify_engine", mock.AsyncMock(return_value=proof)):
         note("verify", "--url", "http://127.0.0.1:1", "--engine", "vllm")
 
 

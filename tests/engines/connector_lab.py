@@ -63,7 +63,8 @@ CONNECTORS: dict[str, tuple[str, SettingsData]] = {
 }
 # For an engine's args.kv-transfer: a second connector, which has no blocks.
 IDLE_CONNECTOR = {"kv_connector": "IdleConnector", "kv_connector_module_path": "idle_connector"}
-WITHOUT_GUARD = {"node": {"patch_engines": False}}  # for a lab's settings
+# For the lab of a control, which the proof of hits would spare its harm too.
+WITHOUT_GUARD = {"node": {"patch_engines": False}, "policy": {"prove_hits": False}}
 
 
 @dataclasses.dataclass(frozen=True)
@@ -359,7 +360,8 @@ def _follows(node: ClusterNode) -> bool:
     """Whether a node that is not the master is ready. Its own MetaService stays stopped."""
     status = node.status()
     states = {unit.state for unit in status.units if unit.kind != "meta"}
-    return states == {"ready"} and not status.problems
+    is_proving = any(unit.hit_proof.verdict in {"waiting", "running"} for unit in status.units)
+    return states == {"ready"} and not status.problems and not is_proving
 
 
 def main() -> None:

@@ -8,7 +8,7 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from tests.engines.connector_lab import ConnectorLab, Wanted
+from tests.engines.connector_lab import WITHOUT_GUARD, ConnectorLab, Wanted
 from tests.guide import programs
 from tests.support.environments import VLLM_ASCEND_0_13, environment
 from tests.support.nodes import merge
@@ -46,7 +46,7 @@ def running_kinds(version, kinds, *, guarded):
         python = programs.vllm_python("1.3.0", Path(scratch)) if version == "0.13" else None
         devices = iter(range(16))
         wanted = [_want(version, kind, Path(scratch), python, devices) for kind in kinds]
-        lab = ConnectorLab(wanted, {"node": {"patch_engines": guarded}, "policy": {"dry_run": True}})
+        lab = ConnectorLab(wanted, {"policy": {"dry_run": True}}, {} if guarded else WITHOUT_GUARD)
         for each in wanted:
             lab[each.name].model = each.settings.get("model", lab[each.name].model)
             lab[each.name].ranks = len(each.settings["devices"])

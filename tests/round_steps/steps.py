@@ -40,6 +40,7 @@ TEST_OF_STEP = {
     "load-check": _ROUND + "test_an_engine_whose_weights_change_during_its_start_is_restarted",
     "keys": _KEYS,
     "guards": "tests/cluster/test_pool_guard_real.py::test_a_late_save_is_healed_and_a_lost_pool_is_a_problem",
+    "hit-proofs": "tests/e2e/test_hit_proof_real.py::test_a_healthy_engine_is_proved_and_its_probes_are_no_traffic",
     "healer-report": _ROUND + "test_peers_hear_that_a_suspect_has_ended_in_the_round_that_finds_it",
     "multi-host": _PARTS,
     "ssd": _ROUND + "test_a_holder_starts_once_its_disk_has_been_checked",

@@ -264,6 +264,7 @@ class Cluster:
                 and not [t for t in s.problems if not _of_the_missing(t)]
                 and sum(u.kind != "gateway" for u in s.units) == 4
                 and all(u.state in {"ready", "stopped"} for u in s.units)
+                and all(u.hit_proof.verdict != "running" for u in s.units)
                 and p is not None
                 and p.master == masters[0]
                 for s, p in told

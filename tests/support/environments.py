@@ -36,3 +36,12 @@ def make_model(directory: Path, *, seed: int = 0) -> Path:
     command = [python_of(VLLM_CPU), "-P", tiny_model.__file__, cached, "--seed", str(seed)]
     subprocess.run(command, check=True, timeout=300, stdout=subprocess.DEVNULL)
     return Path(shutil.copytree(cached, directory, dirs_exist_ok=True))
+
+
+def hub_model(name: str) -> Path:
+    """Returns the directory of a model of huggingface.co. It is fetched once, so that no start waits for the network."""
+    code = "import sys, huggingface_hub as hub; print(hub.snapshot_download(sys.argv[1], allow_patterns=sys.argv[2:]))"
+    command = [python_of(VLLM_CPU), "-c", code, name, "*.json", "*.txt", "*.safetensors"]
+    return Path(
+        subprocess.run(command, check=True, timeout=900, stdout=subprocess.PIPE, text=True).stdout.strip()
+    )

@@ -58,6 +58,7 @@ def engine(number=0, **more):
         "benefit": Benefit("pays", "", 3.1, 0.41, 1.2, 0.02, 0.2, 80, 0.6),
         "since_hit_seconds": {"L1": 1.0, "L2": 2.0, "L3": 3.0}, "l2_capacity_bytes": 8 * GIB,
         "waiting": 3, "running": 2, "l1_used_ratio": 0.5, "l1_capacity_tokens": 65536, "totals": tiers, "flagged": 1,
+        "proof_verdict": "right", "proof_unix_seconds": 1.8e9,
     }  # fmt: skip
     return EngineSnapshot(**(figures | more))
 

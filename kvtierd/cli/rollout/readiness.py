@@ -33,7 +33,8 @@ def check_units(
 ) -> RolloutCheck:
     """Returns a check that passes once the watched units are ready with the new settings.
 
-    The check fails at a unit's first failed start, or if a unit keeps the old settings. Until then it is unknown.
+    The check fails at a unit's first failed start, if a unit keeps the old settings, or if its hits are wrong. Until
+    then it is unknown.
 
     ``now`` may still show the old plan, or none. ``planned`` are the new plan's unit ids: ``change`` does not name units
     that the daemon's own first plan, or another reload, added just before.
@@ -54,10 +55,14 @@ def check_units(
                 "units", RolloutResult.FAIL, f"{unit.id} keeps its old settings: {unit.reason}"
             )
         is_restart_pending = unit.id in now.pending_restarts
+        if unit.hit_proof.verdict == "wrong" and unit.hit_proof.at != old.hit_proof.at:
+            return RolloutCheck("hits", RolloutResult.FAIL, f"{unit.id}: {unit.hit_proof.detail}")
         if unit.state == "ready" and unit.id in change.removed_units and not is_restart_pending:
             waiting.append(f"{unit.id} has not stopped")
         elif unit.state != "ready" or is_restart_pending or _needs_restart(unit, old, change):
             waiting.append(describe_wait(now, unit))
+        elif unit.hit_proof.verdict == "running":
+            waiting.append(f"the hits of {unit.id} are being proved")
     if waiting:
         return RolloutCheck("units", RolloutResult.UNKNOWN, "; ".join(waiting))
     return RolloutCheck("units", RolloutResult.PASS, f"{len(units)} ready")
@@ -135,8 +140,9 @@ def check_halted_restarts(
 
 
 def is_start_pending(now: pb.StatusReply) -> bool:
-    """Returns whether a unit is starting, or a restart waits for its turn."""
-    return now.awaits_turn or any(unit.state == "starting" for unit in now.units)
+    """Returns whether a unit is starting or being proved, or a restart waits for its turn."""
+    is_starting = any(unit.state == "starting" or unit.hit_proof.verdict == "running" for unit in now.units)
+    return now.awaits_turn or is_starting
 
 
 def check_routing(engines: set[str], now: pb.StatusReply) -> RolloutCheck:

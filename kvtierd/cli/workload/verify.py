@@ -32,13 +32,14 @@ from kvtierd.cli.interruption import clear_interrupt_notice, set_interrupt_notic
 from kvtierd.errors import UsageError, WorkloadError
 
 if TYPE_CHECKING:
-    from kvtierd.workload.verify.engine_under_test import EngineUnderTest
-    from kvtierd.workload.verify.proof import Proof, ProofOptions
+    from kvtierd.engines.verify.engine_under_test import EngineUnderTest
+    from kvtierd.engines.verify.steps import Proof, ProofOptions
 
 PLANNING_SECONDS = 300.0
-CHARACTERS_PER_TOKEN = 6  # English text has about 4, so a prompt of this length fills a block for certain
-SAVE_PAUSE_SECONDS = 30.0  # the longest wait for the pool to take saves again; one pause lasts up to 10 s
-# A label for the name of every step that ``kvtierd.workload.verify.proof`` records.
+QUIET_SECONDS = (
+    30.0  # the longest wait for a pause of saves, which lasts up to 10 s, and for kvtierd's own proof
+)
+# A label for the name of every step that ``kvtierd.engines.verify.steps`` records.
 _STEP_LABELS = {
     "cold": "first: computed",
     "warm": "again: from L1",
@@ -46,6 +47,7 @@ _STEP_LABELS = {
     "again": "again: from L1",
     "shared": "other rank: from L3",
 }
+_GUARDED_STEP_LABELS = _STEP_LABELS | {"restored": "past L1: from L3"}
 
 
 def verify(
@@ -78,7 +80,7 @@ def verify(
     length: Annotated[
         int,
         typer.Option(
-            min=200, max=2_000_000, help="Characters of the prompt; unless given, enough for a block."
+            min=200, max=2_000_000, help="Characters of the prompt; unless given, doubled until L1 hits."
         ),
     ] = 3000,
     max_tokens: Annotated[
@@ -107,7 +109,10 @@ def verify(
         ),
     ] = False,
     yes: Annotated[
-        bool, typer.Option("--yes", "-y", help="Confirm that L1 and L2 may be emptied for all users.")
+        bool,
+        typer.Option(
+            "--yes", "-y", help="Confirm that L1 and L2 may be emptied; not needed with the pool guard."
+        ),
     ] = False,
     wait: Annotated[
         float,
@@ -131,15 +136,16 @@ def verify(
     socket: SocketOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Verify the tiers: send a prompt, repeat it (L1), empty L1 and L2, repeat it (L3, then L1); outputs must match.
+    """Verify the tiers: send a prompt, get it from L1 and from L3, and compare the answers' log-probabilities.
 
-    Without L3 only L1 is verified, and an engine that embeds or reranks only has to answer. With data-parallel ranks,
-    one rank is asked, and then another must get the prompt from L3. Exit 1 when a step fails.
+    The pool guard lets it pass L1; any other engine's L1 and L2 are emptied. Without L3 only L1 is verified, and an
+    engine that embeds or reranks only has to answer. With data-parallel ranks, one rank is asked, and then another must
+    get the prompt from L3. Exit 1 when a step fails.
     JSON: engine, seed, ok, l1_only, answered (its route, if no tier was verified), reason {code, message, hint}, steps
     [{name, prompt, l1, l2, l3, computed, seconds, text, rank}], remarks. With --handover: ok, model,
     prompt_tokens, computed_tokens.
     """
-    from kvtierd.workload.verify.proof import ProofOptions, verify_engine
+    from kvtierd.engines.verify.steps import ProofOptions, verify_engine
 
     if handover and (engine_name or url):
         raise UsageError(
@@ -167,7 +173,7 @@ def verify(
         warn_of_ignored(context, "with --answer-only", *proof_parameters)
     options = ProofOptions(
         seed=random.SystemRandom().randrange(2**32) if seed is None else seed,
-        length=length,
+        length=length if was_given(context, "length") else None,
         max_tokens=max_tokens,
         model=model,
         deadline_seconds=deadline,
@@ -182,13 +188,13 @@ def verify(
         return
     if wait and engine_name:
         _wait_for_start(engine_name, settings, socket, WaitLimit(wait, is_wait_bare(context)))
+    if engine_name and not answer_only:
+        _wait_until_quiet(engine_name, settings, socket)
     subject = (
         _resolve_external_engine(url, engine, env or [], api_key_file)
         if url
         else _resolve_managed_engine(engine_name, settings, socket, options.limit)
     )
-    if not url and subject.spec.uses_pool and not answer_only:
-        _wait_for_saves(settings, socket)
     options = _fit_defaults(options, subject, context)
     terminal = sys.stderr.isatty() and not as_json
 
@@ -208,20 +214,17 @@ def verify(
     if as_json:
         print_json(_proof_as_json(proof))
     else:
-        _print_proof(proof)
+        _print_proof(proof, is_guarded=bool(subject.probe_key) and not restart)
     if proof.fault is not None:
         raise typer.Exit(1)
 
 
 def _fit_defaults(options: ProofOptions, subject: EngineUnderTest, context: typer.Context) -> ProofOptions:
-    """Returns the options with the defaults fitted to the engine's role and block size; given options stay."""
+    """Returns the options with the defaults fitted to the engine's role; given options stay."""
     spec = subject.spec
     is_prefill = spec.setup is not None and spec.setup.role == "prefill"
     if is_prefill and not was_given(context, "max_tokens"):
         options = dataclasses.replace(options, max_tokens=1)  # further tokens are a decode engine's work
-    block_length = (spec.pool_support.block_tokens or 0) * CHARACTERS_PER_TOKEN
-    if block_length > options.length and not was_given(context, "length"):
-        options = dataclasses.replace(options, length=block_length)
     return options
 
 
@@ -235,7 +238,7 @@ def _verify_handover(
     """
     from kvtierd.plan.model import NodePlan
     from kvtierd.plugins import load_plugins
-    from kvtierd.workload.verify.handover import prove_handover
+    from kvtierd.workload.verify_handover import prove_handover
 
     with connect(settings, socket) as client:
         plan = NodePlan.from_stored(json.loads(client.get_plan().plan_json))
@@ -277,7 +280,7 @@ def _wait_for_start(name: str, settings: Path | None, socket: Path | None, limit
     Returns without an error in any other state, for an unknown engine, and at the timeout.
     """
     from kvtierd.cli.rollout.readiness import is_start_pending
-    from kvtierd.workload.verify.engine_under_test import find_engine
+    from kvtierd.engines.verify.engine_under_test import find_engine
 
     deadline = Deadline(limit, time.monotonic())
     shown_reason = ""
@@ -298,14 +301,20 @@ def _wait_for_start(name: str, settings: Path | None, socket: Path | None, limit
             time.sleep(1.0)
 
 
-def _wait_for_saves(settings: Path | None, socket: Path | None) -> None:
-    """Waits out a pause of the pool's saves, in which the prompt would not reach L3.
+def _wait_until_quiet(name: str, settings: Path | None, socket: Path | None) -> None:
+    """Waits out a pause of the pool's saves, and kvtierd's own proof, which may flush the engine.
 
-    Returns without an error after ``SAVE_PAUSE_SECONDS``.
+    Returns without an error after ``QUIET_SECONDS``.
     """
-    deadline = time.monotonic() + SAVE_PAUSE_SECONDS
+    from kvtierd.engines.verify.engine_under_test import find_engine
+
+    deadline = time.monotonic() + QUIET_SECONDS
     with connect(settings, socket) as client:
-        while client.status().saves_paused and time.monotonic() < deadline:
+        while time.monotonic() < deadline:
+            status = client.status()
+            unit = find_engine(name, status.units)
+            if unit is None or not (status.saves_paused or unit.hit_proof.verdict == "running"):
+                return
             time.sleep(0.2)
 
 
@@ -316,9 +325,10 @@ def _resolve_managed_engine(
 
     Does not wait: ``limit`` is only for a later restart through the subject.
     """
+    from kvtierd.control.v1 import control_pb2 as pb
+    from kvtierd.engines.verify.engine_under_test import describe_managed_engine
     from kvtierd.plan.model import NodePlan
     from kvtierd.plugins import load_plugins
-    from kvtierd.workload.verify.engine_under_test import describe_managed_engine
 
     with connect(settings, socket) as client:
         plan = NodePlan.from_stored(json.loads(client.get_plan(all_fields=True).plan_json))
@@ -343,6 +353,7 @@ def _resolve_managed_engine(
                 why=after.reason,
                 code="verify.restart",
             )
+        _wait_until_quiet(unit, settings, socket)
 
     subject = describe_managed_engine(plan, name, load_plugins(), restart_and_await_ready)
     unit = next((u for u in status.units if u.id == subject.spec.id), None)
@@ -353,7 +364,21 @@ def _resolve_managed_engine(
             hint=f"kvtierctl why {subject.spec.id}",
             code="verify.not-ready",
         )
-    return dataclasses.replace(subject, detached=unit.remark if unit else "", emulated=plan.emulated)
+    assert unit is not None
+    probes = pb.ProbeKeyReply()
+    if unit.hit_proof.takes_probes:
+        with connect(settings, socket) as client:
+            probes = client.probe_key(unit.id)
+    # Probes still reach the pool that a proof has taken from the clients.
+    is_only_withheld = bool(probes.key) and unit.hit_proof.verdict == "wrong"
+    return dataclasses.replace(
+        subject,
+        detached="" if is_only_withheld else unit.remark,
+        emulated=plan.emulated,
+        probe_key=probes.key,
+        probe_field=probes.field,
+        proof_tokens=unit.hit_proof.prompt_tokens,
+    )
 
 
 def _resolve_external_engine(
@@ -363,8 +388,8 @@ def _resolve_external_engine(
 
     ``env`` describes the server's environment. Raises ``UsageError`` for an entry that is not NAME=VALUE.
     """
+    from kvtierd.engines.verify.engine_under_test import describe_unmanaged_engine
     from kvtierd.plugins import load_plugins
-    from kvtierd.workload.verify.engine_under_test import describe_unmanaged_engine
 
     pairs = [pair.partition("=") for pair in env]
     if wrong := [name for name, mark, _ in pairs if not (name and mark)]:
@@ -405,7 +430,7 @@ def _describe_l1_result(proof: Proof) -> str:
     return f"L1 works (it served {proof.steps[-1].tokens.l1:,} tokens of the repeated prompt)"
 
 
-def _print_proof(proof: Proof) -> None:
+def _print_proof(proof: Proof, *, is_guarded: bool = False) -> None:
     from rich.table import Table
 
     from kvtierd.cli.console import Console
@@ -414,6 +439,7 @@ def _print_proof(proof: Proof) -> None:
     rank_title = ["RANK"] if any(step.rank is not None for step in proof.steps) else []
     for title in ("STEP", *rank_title, "PROMPT", "L1", "L2", "L3", "COMPUTED", "SECONDS"):
         table.add_column(title, justify="left" if title == "STEP" else "right", no_wrap=title != "STEP")
+    labels = _GUARDED_STEP_LABELS if is_guarded else _STEP_LABELS
     for step in proof.steps:
         tokens = step.tokens
         cells = [
@@ -421,9 +447,11 @@ def _print_proof(proof: Proof) -> None:
             for n in (tokens.prompt, tokens.l1, tokens.l2, tokens.l3, tokens.computed)
         ]
         rank = [] if step.rank is None else [step.rank]
-        table.add_row(_STEP_LABELS[step.name], *rank, *cells, f"{step.seconds:.3f}")
+        table.add_row(labels[step.name], *rank, *cells, f"{step.seconds:.3f}")
     if not proof.answered:
         Console().print(table)
+    if proof.evidence:
+        print_text(f"log-probabilities: {proof.evidence}")
     for remark in proof.remarks:
         print_text(f"note: {remark}")
     if proof.answered:
@@ -433,7 +461,7 @@ def _print_proof(proof: Proof) -> None:
         result = (
             f"{_describe_l1_result(proof)}; the engine has no L3"
             if proof.l1_only
-            else "L3 gave back what was put into it, and the text is the same"
+            else "L3 gave back what was put into it, and the answers are the same"
         )
         print_text(f"{proof.engine}: {result} (seed {proof.seed})")
         return

@@ -18,6 +18,7 @@ UNSHARED_SETTING = "[pool] purge_on_unclean"
 # The pool's limits, by the names that they have in the table of ``describe_mismatches``.
 CEILINGS = ("world_size", "max_rank_bytes")
 MAX_INCIDENTS = 32
+MAX_PROOF_CHARS = 2_000_000  # of a prompt that a peer has saved
 MAX_FAILED_VALUES = 32  # of an attempt
 MAX_DISPROVED = 64  # attempts
 MAX_SAMPLES = 8
@@ -77,6 +78,17 @@ class PartRun:
     order: str = ""
     order_number: int = 0
     weights: str = ""
+
+
+class ProofFacts(NamedTuple):
+    """The proof of an engine's hits; peers.proto explains the fields."""
+
+    unit: str
+    verdict: str = ""
+    detail: str = ""
+    key_digest: str = ""
+    seed: int = 0
+    length: int = 0
 
 
 class WeightIds(NamedTuple):
@@ -272,6 +284,7 @@ class NodeFacts:
     replicas: tuple[Replica, ...] = ()
     linked_ranks: tuple[int, ...] = ()
     follower_halts: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    proofs: tuple[ProofFacts, ...] = ()
 
 
 def describe_mismatches(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> tuple[str, ...]:

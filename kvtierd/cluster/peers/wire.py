@@ -26,6 +26,7 @@ from kvtierd.cluster.peers.facts import (
     MAX_DISPROVED,
     MAX_FAILED_VALUES,
     MAX_INCIDENTS,
+    MAX_PROOF_CHARS,
     Attempt,
     EngineFacts,
     EngineKeys,
@@ -35,6 +36,7 @@ from kvtierd.cluster.peers.facts import (
     NodeFacts,
     OwnRank,
     PartRun,
+    ProofFacts,
     Replica,
 )
 from kvtierd.cluster.v1 import peers_pb2 as pb
@@ -322,6 +324,7 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         engine_parts=[_part_to_wire(part) for part in facts.engine_parts[:MAX_ENGINES]],
         engine_keys=[_keys_to_wire(keys) for keys in facts.engine_keys[:MAX_ENGINES]],
         part_runs=[_part_run_to_wire(run) for run in facts.part_runs[:MAX_ENGINES]],
+        proofs=[pb.ProofFacts(**proof._asdict()) for proof in facts.proofs[:MAX_ENGINES]],
         shared_settings=facts.shared_settings,
         max_rank_bytes=facts.max_rank_bytes,
         members_run=facts.members_run,
@@ -474,6 +477,7 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
         part_runs=tuple(
             map(_part_run_from_wire, validate_count("runs of parts", wire.part_runs, MAX_ENGINES))
         ),
+        proofs=tuple(map(_proof_from_wire, validate_count("proofs", wire.proofs, MAX_ENGINES))),
         shared_settings={
             validate_text("key", key): validate_text("value", value)
             for key, value in validate_count(
@@ -565,6 +569,14 @@ def _incident_from_wire(wire: pb.Incident) -> Incident:
         },
         hands_over=wire.hands_over,
     )
+
+
+def _proof_from_wire(wire: pb.ProofFacts) -> ProofFacts:
+    """Validates and decodes a proof. Raises ``cluster.malformed``."""
+    texts = {
+        name: validate_text(name, getattr(wire, name)) for name in ("unit", "verdict", "detail", "key_digest")
+    }
+    return ProofFacts(**texts, seed=wire.seed, length=min(wire.length, MAX_PROOF_CHARS))
 
 
 def _part_run_from_wire(wire: pb.PartRun) -> PartRun:

@@ -59,6 +59,9 @@ class ClientMethods:
     def switch_l3(self, unit: str | None = None, on: bool | None = None, wait_seconds: float | None = None) -> pb.SwitchL3Reply:
         return self._call("SwitchL3", pb.SwitchL3Request(unit=unit, on=on, wait_seconds=wait_seconds))
 
+    def probe_key(self, unit: str | None = None) -> pb.ProbeKeyReply:
+        return self._call("ProbeKey", pb.ProbeKeyRequest(unit=unit))
+
     def peers(self) -> pb.PeersReply:
         return self._call("Peers", pb.PeersRequest())
 

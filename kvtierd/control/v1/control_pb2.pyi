@@ -376,7 +376,7 @@ class SsdDevice(_message.Message):
     def __init__(self, name: _Optional[str] = ..., unit: _Optional[str] = ..., size_bytes: _Optional[int] = ..., off: _Optional[str] = ..., written_bytes: _Optional[int] = ..., written_bytes_per_day: _Optional[float] = ..., measured_seconds: _Optional[float] = ..., healthy: _Optional[bool] = ..., wear_used_percent: _Optional[int] = ..., life_left_days: _Optional[float] = ..., health_problem: _Optional[str] = ..., summary: _Optional[str] = ...) -> None: ...
 
 class Unit(_message.Message):
-    __slots__ = ("id", "kind", "name", "state", "reason", "pid", "since", "restarts", "next_try_in_seconds", "last_lines", "stale", "last_exit", "remark", "other_parts", "standby", "automatic_restarts", "suspended", "advised", "blocked", "failed_starts")
+    __slots__ = ("id", "kind", "name", "state", "reason", "pid", "since", "restarts", "next_try_in_seconds", "last_lines", "stale", "last_exit", "remark", "other_parts", "standby", "automatic_restarts", "suspended", "advised", "blocked", "failed_starts", "hit_proof")
     ID_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -397,6 +397,7 @@ class Unit(_message.Message):
     ADVISED_FIELD_NUMBER: _ClassVar[int]
     BLOCKED_FIELD_NUMBER: _ClassVar[int]
     FAILED_STARTS_FIELD_NUMBER: _ClassVar[int]
+    HIT_PROOF_FIELD_NUMBER: _ClassVar[int]
     id: str
     kind: str
     name: str
@@ -417,7 +418,22 @@ class Unit(_message.Message):
     advised: bool
     blocked: bool
     failed_starts: FailedStarts
-    def __init__(self, id: _Optional[str] = ..., kind: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., pid: _Optional[int] = ..., since: _Optional[float] = ..., restarts: _Optional[int] = ..., next_try_in_seconds: _Optional[float] = ..., last_lines: _Optional[_Iterable[str]] = ..., stale: _Optional[bool] = ..., last_exit: _Optional[str] = ..., remark: _Optional[str] = ..., other_parts: _Optional[_Iterable[_Union[OtherPart, _Mapping]]] = ..., standby: _Optional[bool] = ..., automatic_restarts: _Optional[int] = ..., suspended: _Optional[bool] = ..., advised: _Optional[bool] = ..., blocked: _Optional[bool] = ..., failed_starts: _Optional[_Union[FailedStarts, _Mapping]] = ...) -> None: ...
+    hit_proof: HitProof
+    def __init__(self, id: _Optional[str] = ..., kind: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., pid: _Optional[int] = ..., since: _Optional[float] = ..., restarts: _Optional[int] = ..., next_try_in_seconds: _Optional[float] = ..., last_lines: _Optional[_Iterable[str]] = ..., stale: _Optional[bool] = ..., last_exit: _Optional[str] = ..., remark: _Optional[str] = ..., other_parts: _Optional[_Iterable[_Union[OtherPart, _Mapping]]] = ..., standby: _Optional[bool] = ..., automatic_restarts: _Optional[int] = ..., suspended: _Optional[bool] = ..., advised: _Optional[bool] = ..., blocked: _Optional[bool] = ..., failed_starts: _Optional[_Union[FailedStarts, _Mapping]] = ..., hit_proof: _Optional[_Union[HitProof, _Mapping]] = ...) -> None: ...
+
+class HitProof(_message.Message):
+    __slots__ = ("verdict", "detail", "at", "takes_probes", "prompt_tokens")
+    VERDICT_FIELD_NUMBER: _ClassVar[int]
+    DETAIL_FIELD_NUMBER: _ClassVar[int]
+    AT_FIELD_NUMBER: _ClassVar[int]
+    TAKES_PROBES_FIELD_NUMBER: _ClassVar[int]
+    PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    verdict: str
+    detail: str
+    at: float
+    takes_probes: bool
+    prompt_tokens: int
+    def __init__(self, verdict: _Optional[str] = ..., detail: _Optional[str] = ..., at: _Optional[float] = ..., takes_probes: _Optional[bool] = ..., prompt_tokens: _Optional[int] = ...) -> None: ...
 
 class FailedStarts(_message.Message):
     __slots__ = ("count", "error", "advice")
@@ -986,6 +1002,20 @@ class SwitchL3Reply(_message.Message):
     seconds: float
     note: str
     def __init__(self, unit: _Optional[str] = ..., on: _Optional[bool] = ..., seconds: _Optional[float] = ..., note: _Optional[str] = ...) -> None: ...
+
+class ProbeKeyRequest(_message.Message):
+    __slots__ = ("unit",)
+    UNIT_FIELD_NUMBER: _ClassVar[int]
+    unit: str
+    def __init__(self, unit: _Optional[str] = ...) -> None: ...
+
+class ProbeKeyReply(_message.Message):
+    __slots__ = ("key", "field")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    FIELD_FIELD_NUMBER: _ClassVar[int]
+    key: str
+    field: str
+    def __init__(self, key: _Optional[str] = ..., field: _Optional[str] = ...) -> None: ...
 
 class PluginsRequest(_message.Message):
     __slots__ = ()

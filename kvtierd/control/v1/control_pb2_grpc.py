@@ -104,6 +104,11 @@ class ControlStub:
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.SwitchL3Request.SerializeToString,
                 response_deserializer=kvtierd_dot_v1_dot_control__pb2.SwitchL3Reply.FromString,
                 _registered_method=True)
+        self.ProbeKey = channel.unary_unary(
+                '/kvtierd.v1.Control/ProbeKey',
+                request_serializer=kvtierd_dot_v1_dot_control__pb2.ProbeKeyRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_control__pb2.ProbeKeyReply.FromString,
+                _registered_method=True)
         self.Peers = channel.unary_unary(
                 '/kvtierd.v1.Control/Peers',
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.PeersRequest.SerializeToString,
@@ -261,6 +266,13 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ProbeKey(self, request, context):
+        """The key with which `kvtierctl verify` passes the L1 of an engine that has the pool guard.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Peers(self, request, context):
         """The nodes of the cluster as this one sees them.
         """
@@ -408,6 +420,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.SwitchL3,
                     request_deserializer=kvtierd_dot_v1_dot_control__pb2.SwitchL3Request.FromString,
                     response_serializer=kvtierd_dot_v1_dot_control__pb2.SwitchL3Reply.SerializeToString,
+            ),
+            'ProbeKey': grpc.unary_unary_rpc_method_handler(
+                    servicer.ProbeKey,
+                    request_deserializer=kvtierd_dot_v1_dot_control__pb2.ProbeKeyRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_control__pb2.ProbeKeyReply.SerializeToString,
             ),
             'Peers': grpc.unary_unary_rpc_method_handler(
                     servicer.Peers,
@@ -843,6 +860,33 @@ class Control:
             '/kvtierd.v1.Control/SwitchL3',
             kvtierd_dot_v1_dot_control__pb2.SwitchL3Request.SerializeToString,
             kvtierd_dot_v1_dot_control__pb2.SwitchL3Reply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ProbeKey(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtierd.v1.Control/ProbeKey',
+            kvtierd_dot_v1_dot_control__pb2.ProbeKeyRequest.SerializeToString,
+            kvtierd_dot_v1_dot_control__pb2.ProbeKeyReply.FromString,
             options,
             channel_credentials,
             insecure,

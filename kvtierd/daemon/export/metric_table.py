@@ -14,6 +14,7 @@ from typing import Any, Final, Generic, TypeVar
 from kvtierd.base.events import Event
 from kvtierd.cluster.membership import ClusterState
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.node.stores.hit_proofs import ProofVerdict
 from kvtierd.observe.benefit import VERDICTS
 from kvtierd.observe.snapshot import (
     DiskSnapshot,
@@ -261,8 +262,12 @@ _ENGINES: Final[MetricGroup[EngineSnapshot]] = MetricGroup(("engine",), _engine_
     Metric("kvtierd_engine_registered", "1 while the engine is connected to the MetaService.",
            lambda e: e.registered),
     Metric("kvtierd_engine_l3_detached", "1 while L3 is detached from the engine.", lambda e: e.l3_detached),
-    Metric("kvtierd_engine_pool_lost", "1 while the engine's pool guard keeps it from the pool, or is not loaded.",
+    Metric("kvtierd_engine_pool_lost", "1 while its guard or its proof keeps the engine from the pool.",
            lambda e: e.pool_lost),
+    Metric("kvtierd_engine_hit_proof", "1 for the verdict of the last proof of the engine's hits, 0 for the others.",
+           lambda e: {v.value: e.proof_verdict == v for v in ProofVerdict} if e.proof_verdict else None, ("verdict",)),
+    Metric("kvtierd_engine_hit_proof_timestamp_seconds", "When that proof ended, in Unix time.",
+           lambda e: e.proof_unix_seconds),
     Metric("kvtierd_engine_query_tokens_total", "Prompt tokens looked up in a tier.",
            lambda e: {tier: total.query_tokens for tier, total in e.totals.items()}, ("tier",)),
     Metric("kvtierd_engine_hit_tokens_total", "Prompt tokens found in a tier.",

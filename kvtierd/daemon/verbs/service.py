@@ -20,6 +20,7 @@ from kvtierd.daemon.report import status_message, unit_message
 from kvtierd.daemon.status import StatusCollector
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.pool_wait import PROBLEM_SOURCE as WITHOUT_POOL
+from kvtierd.engines.verify.watch import HitProofWatch
 from kvtierd.errors import KvtierError, PlanError, UnitError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.applying.restarts import STOP_ORDER
@@ -114,6 +115,7 @@ class NodeVerbs:
         gateway: GatewayMembership,
         operations: UnitOperations,
         l3: L3Control,
+        hit_proofs: HitProofWatch,
         reload: Reload,
         preview: Callable[[], Awaitable[pb.ReloadReply]],
     ) -> None:
@@ -123,6 +125,7 @@ class NodeVerbs:
         self._gateway = gateway
         self._operations = operations
         self._l3 = l3
+        self._hit_proofs = hit_proofs
         self._reload = reload
         self._preview = preview
 
@@ -332,8 +335,22 @@ class NodeVerbs:
     @verb("SwitchL3")
     @shielded
     async def switch_l3(self, unit: str, *, on: bool, wait_seconds: float) -> pb.SwitchL3Reply:
-        """Attaches an engine to the pool or detaches it."""
+        """Attaches an engine to the pool or detaches it. Attaching also overrules a proof of wrong hits."""
+        node = self._node
+        unit_id = node.resolve_unit_id(unit)
+        overruled = self._hit_proofs.overrule(unit_id) if on else ""
+        if overruled and not node.detached.is_detached(unit_id, node.supervisor.instance(unit_id)):
+            return pb.SwitchL3Reply(unit=unit_id, on=True, note=overruled)
         return await self._l3.switch(unit, on=on, wait_seconds=wait_seconds)
+
+    @verb("ProbeKey")
+    def probe_key(self, unit: str) -> pb.ProbeKeyReply:
+        """Returns the key of an engine's probes, if its guard takes any."""
+        unit_id = self._node.resolve_unit_id(unit)
+        field = self._hit_proofs.probe_field(unit_id)
+        return pb.ProbeKeyReply(
+            key=self._node.proofs.records[unit_id].probe_key if field else "", field=field
+        )
 
     @verb("Plugins")
     def plugins(self) -> pb.PluginsReply:

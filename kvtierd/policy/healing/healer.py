@@ -109,6 +109,13 @@ class Healer:
         self.incidents.record_changed_weights(node.name, ended, self._refresh_runs())
         self._save()
 
+    def report_wrong_hits(self, unit: str) -> None:
+        """Opens and saves an incident for an engine that its proof has convicted after its clients had the pool."""
+        runs = self._refresh_runs()
+        if unit in self._last_runs:
+            self.incidents.record_wrong_hits(self._node.name, self._last_runs[unit], runs)
+            self._save()
+
     def clear_guard_report(self, spec: UnitSpec) -> None:
         """Removes the report of the unit's last run before a start. Its late saves open an incident first."""
         guards = self._node.guards

@@ -104,6 +104,11 @@ class Incidents:
         cause = f"{run.unit} on {node} may have loaded other weights than its keys named"
         self._open_with_next_number(node, Incident(run.plugin, run.weights, cause=cause), runs)
 
+    def record_wrong_hits(self, node: str, run: EngineRun, runs: Sequence[EngineRun]) -> None:
+        """Opens an incident for a run that its proof has convicted after its clients had the pool."""
+        cause = f"the hits of {run.unit} on {node} were wrong"
+        self._open_with_next_number(node, Incident(run.plugin, run.weights, cause=cause), runs)
+
     def record_late_save(
         self, node: str, unit: str, plugins: Iterable[str], runs: Sequence[EngineRun]
     ) -> None:

@@ -12,6 +12,7 @@ from typing import Any, Final
 from kvtierd.base.files import write_atomic
 from kvtierd.base.wording import state_sentence
 from kvtierd.control.client import ControlClient
+from kvtierd.engines.verify.engine_under_test import miss_memory_seconds
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
@@ -22,7 +23,6 @@ from kvtierd.workload.load.runner import Say
 from kvtierd.workload.load.start import RunRequest, run_load
 from kvtierd.workload.load.target import engine_target, fetch_engine_unit
 from kvtierd.workload.signals import ignore_stop_signals
-from kvtierd.workload.verify.engine_under_test import miss_memory_seconds
 
 PASSES: Final = ("cold", "warm")
 

@@ -7,10 +7,12 @@ The test creates one of these files in ``$LAB_HOOKS``:
 - ``lose-save``: the next save finds no room, and the file is removed. With ``lose-saves`` none does.
 - ``slow-saves``: each save begins later by the seconds in this file.
 - ``hide-failures``: loads of vllm-ascend report success, for the control that shows the harm.
+- ``skip-loads``: loads copy nothing and report success, for the proof of hits.
 - ``fail-transfer``: SGLang's next handover fails, and the file is removed. With ``fail-transfers`` all do, also on vLLM.
 - ``skip-transfers``: vLLM's handovers copy nothing and report success, for the control that shows the harm.
 
-With ``$LAB_FORGET_MISSES``, a layer-wise scheduler does not remember a miss for 30 s.
+With ``$LAB_FORGET_MISSES``, a layer-wise scheduler does not remember a miss for 30 s. With ``$LAB_LOADS_AFTER_PASS``, the
+guard's mend of balance scheduling has no effect.
 
 The engine creates ``pid-RANK`` for each worker, ``saved-RANK`` after each save, and ``scheduled-ahead`` when vLLM
 schedules a request's next step before it has the token of the previous one. ``scheduler`` has the classes of vLLM's
@@ -75,6 +77,8 @@ def locate(store, method, keys, *arguments):
 
 
 def load(store, method, keys, *arguments, **named):
+    if (HOOKS / "skip-loads").exists():
+        return [0] * len(keys)
     lose_if_asked(store, keys)
     results = method(keys, *arguments, **named)
     return [0] * len(results) if (HOOKS / "hide-failures").exists() else results
@@ -135,6 +139,11 @@ def forget_misses(module):
         module.KVPoolScheduler._lw_hit_cache_ttl = property(lambda _: 0.0, lambda *_: None)
 
 
+def ignore_synchronous_loads(module):
+    if os.environ.get("LAB_LOADS_AFTER_PASS"):
+        module.SchedulerOutput.has_sync_kv_loads = property(lambda _: False, lambda *_: None)
+
+
 def watch_transfers(module):
     class WatchedEngine(module.TransferEngine):
         def batch_transfer_sync_write(self, *arguments):
@@ -168,6 +177,7 @@ WATCHERS = {
     "memcache_hybrid": watch_store,
     "mooncake.engine": watch_mooncake,
     "sglang.srt.disaggregation.ascend.transfer_engine": watch_transfers,
+    "vllm.v1.core.sched.output": ignore_synchronous_loads,
     "vllm.v1.core.sched.scheduler": watch_scheduler,
     "vllm_ascend.distributed.kv_transfer.kv_pool.ascend_store.pool_scheduler": forget_misses,
 }

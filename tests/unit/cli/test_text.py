@@ -21,14 +21,14 @@ from kvtierd.control.client import ControlClient
 from kvtierd.control.handlers import SERVICE
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.doctor.run import CheckResult
+from kvtierd.engines.verify.steps import Proof
+from kvtierd.engines.verify.verdict import VerifyFault, VerifyStep
 from kvtierd.errors import KvtierError
 from kvtierd.node.planning.inputs import plan_for, read_inventory
 from kvtierd.plan.engine import TierTokens
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
 from kvtierd.workload.stream import Completion
-from kvtierd.workload.verify.proof import Proof
-from kvtierd.workload.verify.verdict import VerifyFault, VerifyStep
 from tests.compat.fake_daemon import filled
 from tests.compat.printed import ASKING
 from tests.support.hostile_text import FEW, HOSTILE, assert_fit_for_people

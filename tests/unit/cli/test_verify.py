@@ -10,9 +10,9 @@ from kvtierd.cli.workload import verify
 from kvtierd.cli.workload.verify import _print_proof
 from kvtierd.control.client import ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.engines.verify.steps import Proof
+from kvtierd.engines.verify.verdict import VerifyFault, VerifyStep
 from kvtierd.plan.engine import TierTokens
-from kvtierd.workload.verify.proof import Proof
-from kvtierd.workload.verify.verdict import VerifyFault, VerifyStep
 from tests.support.mocks import mock_of
 
 

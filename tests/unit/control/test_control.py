@@ -230,7 +230,7 @@ async def test_a_follower_that_goes_away_leaves_nothing_behind(served):
 
 
 def node_verbs(reload=None):
-    parts = dict.fromkeys(("pool", "gateway", "operations", "l3", "preview"))
+    parts = dict.fromkeys(("pool", "gateway", "operations", "l3", "hit_proofs", "preview"))
     return NodeVerbs(mock_of(Node), status=mock_of(StatusCollector), reload=reload, **parts)
 
 

@@ -208,7 +208,7 @@ async def test_the_page_has_the_units_problems_and_notes_of_the_status(server: S
     supervisor.is_suspended = lambda unit: unit == "kvtier-meta-main"
     server.status.keys.notes = ["a note"]
     server.status.observer.build_snapshot = lambda: Snapshot(0.0, "", problems=("hits is -1",))
-    unused = dict.fromkeys(("pool", "gateway", "operations", "l3", "reload", "preview"))
+    unused = dict.fromkeys(("pool", "gateway", "operations", "l3", "hit_proofs", "reload", "preview"))
     port = free_port()
     await server.listen(f"127.0.0.1:{port}")
 

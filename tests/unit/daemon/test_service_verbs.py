@@ -12,6 +12,7 @@ from kvtierd.daemon.operations import UnitOperations
 from kvtierd.daemon.status import StatusCollector
 from kvtierd.daemon.verbs.service import NodeVerbs, _is_outcome
 from kvtierd.engines.l3 import L3Control
+from kvtierd.engines.verify.watch import HitProofWatch
 from kvtierd.errors import UnitError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.restart_queue import Restart, WaitReason
@@ -35,6 +36,7 @@ def mock_parts():
         "gateway": mock_of(GatewayMembership),
         "operations": mock_of(UnitOperations),
         "l3": mock_of(L3Control),
+        "hit_proofs": mock_of(HitProofWatch),
         "reload": mock.Mock(),
         "preview": mock.Mock(),
     }

@@ -9,13 +9,13 @@ from kvtierd.engines.hangs import watch
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.proof import GenerationProof
 from kvtierd.engines.scraper import EngineScraper
+from kvtierd.engines.verify.engine_under_test import describe_managed_engine
+from kvtierd.engines.verify.steps import ProofOptions, verify_engine
 from kvtierd.errors import UnitError
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import Settings
 from kvtierd.testing.loopback import Answer, LoopbackServer
 from kvtierd.units.backend import UnitProcess
-from kvtierd.workload.verify.engine_under_test import describe_managed_engine
-from kvtierd.workload.verify.proof import ProofOptions, verify_engine
 from tests.support.mocks import mock_of
 from tests.support.node_lab import event_kinds, make_node, unit_spec
 from tests.support.plan_lab import engine, host, plan

@@ -23,7 +23,9 @@ def test_the_retired_rule_and_its_key_are_still_accepted():
 
 
 def test_every_key_is_read_by_a_rule_or_a_limit():
-    text = "".join(p.read_text() for p in (*SOURCES.rglob("*.py"), SOURCES.parent / "engines/hangs/watch.py"))
+    text = "".join(
+        p.read_text() for p in (*SOURCES.rglob("*.py"), *SOURCES.parent.glob("engines/*/watch.py"))
+    )
     read = {name.removesuffix("_seconds") for name in re.findall(r"policy\.(\w+)", text)}
     read |= set(re.findall(r'yield "(\w+_per_hour)"', text))  # the budgets are looked up by name
     assert PolicySettings.model_fields.keys() - read == {"unbalanced"}

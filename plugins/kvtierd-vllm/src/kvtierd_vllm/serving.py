@@ -27,6 +27,7 @@ from kvtierd_vllm.arguments import read_count, with_canonical_names
 from kvtierd_vllm.hosts import place_part
 from kvtierd_vllm.load_lines import read_failed_load
 from kvtierd_vllm.metrics import read_metrics
+from kvtierd_vllm.pool_guard import probes
 from kvtierd_vllm.rank_servers import list_rank_ports, with_rank_servers
 from kvtierd_vllm.records import before_client_text
 
@@ -138,15 +139,19 @@ class VllmServer:
         """Returns how many prompt tokens each tier served, from the answer's ``usage.prompt_tokens_details``.
 
         vLLM fills that under ``--enable-prompt-tokens-details``. Its ``cached_tokens`` are those of L1 and L3
-        together: which is which is unknown unless there are none. vLLM has no L2.
+        together: which is which is unknown unless there are none, or the pool guard tells a probe. vLLM has no L2.
 
         Raises:
             ValueError: it is not JSON.
         """
-        usage = _parse_json_object(body).get("usage")
+        answer = _parse_json_object(body)
+        usage = answer.get("usage")
         usage = usage if isinstance(usage, dict) else {}
         details = usage.get("prompt_tokens_details")
         prompt = _int_or_none(usage.get("prompt_tokens"))
+        match answer.get("kv_transfer_params"):
+            case {probes.TOKENS_FIELD: [int(l1), int(l3)]} if prompt is not None:
+                return TierTokens(prompt=prompt, l1=l1, l3=l3, computed=prompt - l1 - l3)
         cached = _int_or_none(details.get("cached_tokens")) if isinstance(details, dict) else None
         split = 0 if cached == 0 else None
         computed = None if prompt is None or cached is None else prompt - cached

@@ -15,7 +15,7 @@ import os
 import sys
 from typing import Any, Final
 
-from . import memcache, report, restarts, scheduler, worker
+from . import memcache, probes, report, restarts, scheduler, worker
 from .hooks import find_store, require, require_open, wrap
 
 POOL_ARGS_VARIABLE: Final = "KVTIERD_POOL_ARGS"
@@ -57,6 +57,7 @@ def _hook_into_vllm() -> None:
         return call_workers(core, method, *arguments, **named)
 
     wrap(KVConnectorFactory, "create_connector", _create_guarded_connector)
+    wrap(Request, "from_engine_core_request", probes.make_request_with_access)
     wrap(Request, "from_engine_core_request", restarts.make_repeatable_request)
     EngineCore.collective_rpc = call_workers_guarded
     # Last, because the scheduler's half lets lookups hit and relies on the hooks above.

@@ -10,6 +10,7 @@ import enum
 from typing import Final, NamedTuple
 
 STEP_ATTRIBUTE: Final = "kvtierd_step"  # holds a plain tuple, which a worker without the guard can unpickle
+MAY_SAVE_ATTRIBUTE: Final = "kvtierd_may_save"  # of one request's save; see ``Step.saves_only_marked``
 NULL_BLOCK: Final = 0  # vLLM's placeholder in a request's table of blocks
 
 
@@ -23,6 +24,7 @@ class Step(NamedTuple):
         has_saves: The scheduler holds blocks until it gets the receipt ``SAVED``.
         may_save: Without it, the step's saves are dropped.
         awaits_saves: The step may overwrite blocks that earlier steps are saving, so it must wait for them.
+        saves_only_marked: Some of its saves must be dropped. A worker that cannot tell them apart drops all.
     """
 
     scheduler: str
@@ -31,6 +33,7 @@ class Step(NamedTuple):
     has_saves: bool = False
     may_save: bool = False
     awaits_saves: bool = False
+    saves_only_marked: bool = False
 
     @property
     def loads_in_forward_pass(self) -> bool:

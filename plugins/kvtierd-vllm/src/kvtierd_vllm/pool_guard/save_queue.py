@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from .hooks import require, wrap
 from .owned_blocks import skip_gaps_of_whole_blocks
-from .protocol import Step
+from .protocol import MAY_SAVE_ATTRIBUTE, Step
 
 _LIFE_CHECK_SECONDS: Final = 0.1
 
@@ -36,7 +36,8 @@ class SaveQueue:
     def step_in_progress(self) -> Step:
         """Returns the step whose save is being made. Only the thread of saves may ask."""
         step = self._steps[0]
-        return step._replace(may_save=False) if self._is_dropped else step
+        may_save = step.may_save and not self._is_dropped
+        return step._replace(may_save=may_save, saves_only_marked=False)
 
     def has_saves_until(self, number: int) -> bool:
         """Returns whether a save of this step or an earlier one has not ended."""
@@ -57,7 +58,8 @@ class SaveQueue:
 
     def _handle(self, handle: Any, save: Any) -> Any:
         try:
-            self._is_dropped = not skip_gaps_of_whole_blocks(save, self.thread)
+            is_forbidden = self._steps[0].saves_only_marked and not getattr(save, MAY_SAVE_ATTRIBUTE, False)
+            self._is_dropped = is_forbidden or not skip_gaps_of_whole_blocks(save, self.thread)
             return handle(save)
         finally:
             with self._changed:

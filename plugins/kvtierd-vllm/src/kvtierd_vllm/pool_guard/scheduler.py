@@ -12,7 +12,8 @@ from .held_blocks import HeldBlocks
 from .hooks import find_store, require, require_fields, require_open, wrap
 from .loads import Loads
 from .owned_blocks import mark_gaps
-from .protocol import STEP_ATTRIBUTE, Receipt, Step, take_receipts
+from .probes import SALT_FIELD, Access, ProbeHits
+from .protocol import MAY_SAVE_ATTRIBUTE, STEP_ATTRIBUTE, Receipt, Step, take_receipts
 from .restarts import parameters_of
 
 _HALF: Final = "scheduler"
@@ -34,6 +35,7 @@ _REQUEST_NAMES: Final = (
     "num_computed_tokens",
     "num_preemptions",
     "kvtierd_make_again",
+    "kvtierd_access",
 )
 # The calls of the workers that change no weights. Any other may.
 _HARMLESS_CALL: Final = re.compile(
@@ -77,6 +79,25 @@ def note_call_of_workers(core: Any, method: Any) -> None:
         guard.leave_pool(f"the call {name} through its API may have replaced its weights")
 
 
+def _look_up_in_pool(look_up: Any, request: Any, *rest: Any, **named: Any) -> Any:
+    """A probe of the pool passes L1 by a flag, which some connectors take for a reason to miss too."""
+    if request.kvtierd_access is not Access.POOL:
+        return look_up(request, *rest, **named)
+    request.skip_reading_prefix_cache = False
+    try:
+        return look_up(request, *rest, **named)
+    finally:
+        request.skip_reading_prefix_cache = True
+
+
+def _withdraw_layerwise_save(save: Any) -> bool:
+    """Takes a save out of its step. Returns false if the connector would wait for it, or has pinned blocks for it."""
+    if not hasattr(save, "save_start_token") or getattr(save, "event_id", None) is not None:
+        return False
+    save.can_save = False
+    return True
+
+
 class SchedulerGuard:
     """Takes over a scheduler. Raises, and changes nothing, if a name that it needs is missing."""
 
@@ -95,14 +116,18 @@ class SchedulerGuard:
         self._scheduler = scheduler
         self._loads = Loads(scheduler, store)
         self._held_blocks = HeldBlocks(scheduler.kv_cache_manager)
+        self._probe_hits = ProbeHits()
+        self._store = store
         self._name = f"kvtierd-{uuid.uuid4()}"
         self._step = 0
         self._metadata: Any = None  # of the step that is being planned
         self._has_left_pool = False
         self._do_workers_answer = True
+        self._do_clients_have_pool = False  # as the latest one had
         self._may_get_adapters = os.environ.get(_ADAPTERS_VARIABLE, "").strip().lower() not in _VALUES_FOR_OFF
         self._do_layers_share_memory = getattr(store.connector_scheduler, "layerwise_offload", False)
         report.mark_in_effect()
+        report.mark_takes_probes(SALT_FIELD, needs_pool=bool(self._do_layers_share_memory))
 
         self._loads.attach()
         self._held_blocks.attach()
@@ -127,20 +152,31 @@ class SchedulerGuard:
             return _MISS
         if self._loads.must_wait(request):
             return _ASK_AGAIN
+        hit: Any = _MISS
         if self._may_use_pool(request):
-            return look_up(request, num_computed_tokens, *rest, **named)
-        if num_computed_tokens and self._do_layers_share_memory:
+            hit = _look_up_in_pool(look_up, request, num_computed_tokens, *rest, **named)
+        elif num_computed_tokens and self._do_layers_share_memory:
             # Its hit in L1 has only some layers, and the others would have to come from the pool.
             parameters_of(request).skip_reading_prefix_cache = request.skip_reading_prefix_cache = True
             return _ASK_AGAIN
-        return _MISS
+        if request.kvtierd_access.is_probe:
+            self._probe_hits.record(request, num_computed_tokens, hit[0] or 0)
+        else:
+            self._do_clients_have_pool = self._access_of(request) is Access.CLIENT
+        return hit
+
+    def _access_of(self, request: Any) -> Access:
+        access: Access = request.kvtierd_access
+        # Such an engine keeps its running requests' layers in the pool.
+        return Access.CLIENT if self._do_layers_share_memory and access is not Access.POOL else access
 
     def _may_use_pool(self, request: Any) -> bool:
         # A request with prompt_logprobs must compute its whole prompt. A hit would end the engine.
         reads_no_cache = parameters_of(request).skip_reading_prefix_cache
         if reads_no_cache or getattr(request, "skip_reading_external_kv", False):
             return False
-        return self._is_pool_open() and self._is_named_by_keys(request) and self._loads.may_load(request)
+        is_allowed = self._access_of(request).loads and self._is_named_by_keys(request)
+        return is_allowed and self._is_pool_open() and self._loads.may_load(request)
 
     def _is_pool_open(self) -> bool:
         return self._do_workers_answer and not self._has_left_pool
@@ -163,6 +199,7 @@ class SchedulerGuard:
         self._step += 1
         loads, saves = self._list_copies(metadata)
         self._loads.begin_step(self._step, output.num_scheduled_tokens, loads)
+        has_forbidden_saves = self._mark_saves(saves)
         step = Step(
             scheduler=self._name,
             number=self._step,
@@ -170,6 +207,7 @@ class SchedulerGuard:
             has_saves=bool(saves),
             may_save=self._protect_saves(saves, output.num_scheduled_tokens) and self._is_pool_open(),
             awaits_saves=self._held_blocks.take_must_wait(),
+            saves_only_marked=has_forbidden_saves,
         )
         if step.loads_in_forward_pass:
             # Without it, which some schedulers forget, vLLM loads after the pass.
@@ -193,6 +231,30 @@ class SchedulerGuard:
             self._leave_as_misfit(error)
             return set(), []
 
+    def _mark_saves(self, saves: list[Any]) -> bool:
+        """Marks the saves of the requests that may save, and returns whether the step has others."""
+        forbidden = []
+        has_probe = False
+        try:
+            for save in saves:
+                request = self._scheduler.requests.get(save.req_id)
+                if not self._may_save(request):
+                    forbidden.append(save)
+                    continue
+                setattr(save, MAY_SAVE_ATTRIBUTE, True)
+                has_probe |= request is not None and request.kvtierd_access.is_probe
+            if has_probe and self._store.use_layerwise:
+                # Its workers cannot tell a step's saves apart. A busy engine would never save a probe.
+                forbidden = [save for save in forbidden if not _withdraw_layerwise_save(save)]
+        except AttributeError as error:
+            self._leave_as_misfit(error)
+        return bool(forbidden)
+
+    def _may_save(self, request: Any) -> bool:
+        if request is None:  # the tail of one that has ended
+            return self._do_clients_have_pool and not self._may_get_adapters
+        return self._access_of(request).saves and self._is_named_by_keys(request)
+
     def _protect_saves(self, saves: list[Any], new_tokens: dict[str, int]) -> bool:
         """Holds the blocks of these saves, and returns whether all of them may be made.
 
@@ -208,8 +270,7 @@ class SchedulerGuard:
                     may_save &= not save.can_save
                     continue
                 request = self._scheduler.requests.get(save.req_id)
-                is_named = not self._may_get_adapters if request is None else self._is_named_by_keys(request)
-                may_save &= is_named and not self._loads.is_spoilt(save.req_id)
+                may_save &= not self._loads.is_spoilt(save.req_id)
                 if request is not None:
                     self._hold_blocks(save, request.num_computed_tokens - new_tokens.get(save.req_id, 0))
         except (AttributeError, ValueError) as error:
@@ -237,6 +298,7 @@ class SchedulerGuard:
             self._read_receipts(step, receipts)
         self._loads.drop_spoilt_tokens(result)
         outputs_by_client = update(planned, result, *arguments, **named)
+        self._probe_hits.add_to_outputs(outputs_by_client)
         self._loads.end_step(step, ended_loads, outputs_by_client)
         if not self._do_workers_answer or not self._scheduler.has_unfinished_requests():
             self._held_blocks.release()  # no receipt would come

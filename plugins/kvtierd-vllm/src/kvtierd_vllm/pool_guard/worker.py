@@ -90,7 +90,8 @@ class WorkerGuard:
         saves = self._saves
         is_queued = saves is not None and threading.current_thread() is saves.thread
         step = saves.step_in_progress() if saves is not None and is_queued else self._step
-        return step.may_save and not self._is_misfit and not self._failed_steps.has_spoilt(step)
+        is_allowed = step.may_save and not step.saves_only_marked
+        return is_allowed and not self._is_misfit and not self._failed_steps.has_spoilt(step)
 
     def note_failed_load(self) -> None:
         """Returns before any rank computes with the load's blocks, and ends the engine if nothing else is safe."""

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.engines.verify.steps import ProofOptions
 from kvtierd.gateway.client import GatewayError
-from kvtierd.workload.verify.handover import prove_handover
-from kvtierd.workload.verify.proof import ProofOptions
+from kvtierd.workload.verify_handover import prove_handover
 from tests.support.mentions import raises_code
 
 

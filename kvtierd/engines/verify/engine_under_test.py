@@ -28,7 +28,8 @@ class EngineUnderTest:
 
     ``restart`` restarts it and waits until it is ready (``None`` for an unmanaged engine). ``holds_pool``: its
     processes hold pool memory. ``l3_optional``: its settings ask for no pool. ``detached``: who detached L3, if
-    anybody.
+    anybody. ``probe_key``: its guard takes probes with this key in the field ``probe_field``, so nothing is emptied.
+    ``proof_tokens``: the prompt tokens in its counters that kvtierd's proofs have sent.
     """
 
     spec: UnitSpec
@@ -41,6 +42,9 @@ class EngineUnderTest:
     l3_optional: bool = False
     detached: str = ""
     emulated: bool = False
+    probe_key: str = dataclasses.field(default="", repr=False)
+    probe_field: str = ""
+    proof_tokens: int = 0
 
     async def send_request(
         self, call: HttpCall, *, timeout_seconds: float, rank: RankAddress | None = None
@@ -82,22 +86,29 @@ def describe_managed_engine(
         raise WorkloadError(
             f"there is no engine {name!r} here", why=f"engines: {engine_names}", code="verify.unknown-engine"
         )
-    talk = spec.talk or EngineTalk()
-    if talk.base_url is None or spec.plugin is None:
+    if spec.talk is None or spec.talk.base_url is None or spec.plugin is None:
         raise WorkloadError(
             f"{spec.name} serves no HTTP here",
             hint="verify it on the node of its head",
             code="verify.no-http",
         )
+    return dataclasses.replace(
+        describe_unit(spec, plugins.driver(spec.plugin)),
+        restart=lambda: restart(spec.id),
+        holds_pool=spec.uses_pool and plan.pool.placement == "engine",
+    )
+
+
+def describe_unit(spec: UnitSpec, driver: EngineDriver) -> EngineUnderTest:
+    """Returns the engine under test for a unit that serves HTTP, without the means to restart it."""
+    talk = spec.talk or EngineTalk()
     flush = next((talk.flush[tiers] for tiers in UPPER_TIERS if tiers in talk.flush), None)
     return EngineUnderTest(
         spec=spec,
-        driver=plugins.driver(spec.plugin),
+        driver=driver,
         flush=flush,
         no_flush="" if flush is not None else talk.no_flush.get("L1", "its driver does not say why"),
-        restart=lambda: restart(spec.id),
         bearer_file=talk.generation.bearer_file if talk.generation else None,
-        holds_pool=spec.uses_pool and plan.pool.placement == "engine",
         l3_optional=not spec.uses_pool,
     )
 

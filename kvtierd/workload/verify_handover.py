@@ -10,12 +10,14 @@ from collections.abc import Sequence
 
 from kvtierd.base.http import fetch_text
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.engines.verify.asking import SCRAPE_SECONDS
+from kvtierd.engines.verify.prompts import random_prompt
+from kvtierd.engines.verify.steps import COUNTER_LAG_SECONDS, USUAL_LENGTH, ProofOptions
 from kvtierd.errors import WorkloadError
 from kvtierd.gateway import client
 from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.plan.gateway import GatewayPlan
 from kvtierd.plan.model import HttpCall
-from kvtierd.workload.verify.proof import COUNTER_LAG_SECONDS, SCRAPE_SECONDS, ProofOptions, random_prompt
 
 # Of the prompt. After a hand-over, a decode engine computes only a token or a partial block.
 MAX_COMPUTED_SHARE = 0.5
@@ -69,9 +71,10 @@ async def prove_handover(
     counted = [worker for worker in decoders if worker.handover != "bootstrap"]
     counted_urls = [url for worker in counted for url in worker.rank_urls or [worker.url]]
     computed_before, received_before = await _scrape_prompt_counters(counted_urls, driver)
+    length = options.length or USUAL_LENGTH
     body = {
         "model": model,
-        "prompt": random_prompt(options.seed, options.length),
+        "prompt": random_prompt(options.seed, length),
         "max_tokens": options.max_tokens,
     }
     call = HttpCall(path="/v1/completions", body=body, bearer_file=key_file)
@@ -81,7 +84,7 @@ async def prove_handover(
         )
     except client.GatewayRefusedError as error:
         if error.status in {400, 413}:
-            error.why = f"a prompt of {options.length:,} characters was refused"
+            error.why = f"a prompt of {length:,} characters was refused"
             error.hint = "if it is too long for the engines' max-model-len, lower --length or --max-tokens"
         elif error.status == 401:
             error.hint = "give the clients' key with --api-key-file"

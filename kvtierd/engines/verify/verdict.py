@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Sequence
 from typing import Final, Literal
 
+from kvtierd.engines.verify.comparison import Comparison, Judgement, ProbeAnswer, PromptSample, distance
 from kvtierd.plan.engine import TierTokens
 from kvtierd.plan.model_cache import PoolSupport
 
 StepName = Literal["cold", "warm", "restored", "again", "shared"]
 
+WRONG_ANSWER_CODES: Final = frozenset({"wrong-cache", "wrong-text", "text-differs"})
+MAX_QUOTED_CHARS: Final = 40
 MIN_RESTORED_SHARE: Final = 0.9
 """Share of what L1 had that must come back from L3. The last blocks may be missing: block sizes differ by tier."""
 
@@ -72,7 +76,10 @@ def judge_cold(cold: VerifyStep) -> VerifyFault | None:
 
 
 def judge_warm(warm: VerifyStep) -> VerifyFault | None:
-    """Returns a fault unless L1 served any part of the repeated prompt, and no other tier did."""
+    """Returns a fault unless L1 served at least half of the repeated prompt's hit.
+
+    With drafts, L1 keeps its last block back, and L3 then gives that one.
+    """
     tokens = warm.tokens
     if _is_l1_count_unknown(tokens):
         return _tiers_unreported_fault(tokens)
@@ -80,11 +87,11 @@ def judge_warm(warm: VerifyStep) -> VerifyFault | None:
         return VerifyFault(
             "no-l1-hit",
             f"the same prompt again was not served from L1 ({_format_tier_tokens(tokens)})",
-            "the engine's own prefix cache is off, the prompt is shorter than one block (raise --length; hybrid models"
-            " need thousands of tokens), or L1 is too small to keep it; with data-parallel ranks, the engine's metrics"
+            "the engine's own prefix cache is off, the prompt is shorter than its unit of hits (leave --length"
+            " out, or raise it), or L1 is too small to keep it; with data-parallel ranks, the engine's metrics"
             " must be on, so that verify can keep to one rank",
         )
-    if tokens.l2 or tokens.l3:
+    if (tokens.l2 or 0) + (tokens.l3 or 0) > tokens.l1:
         return VerifyFault(
             "l1-incomplete",
             f"L1 did not have the whole prompt a moment after it was computed ({_format_tier_tokens(tokens)})",
@@ -110,7 +117,7 @@ def is_enough_restored(wanted: int, restored: VerifyStep) -> bool:
 def judge_restored(wanted: int, restored: VerifyStep, context: RestoreContext) -> VerifyFault | None:
     """Returns a fault unless L3 served 90 % of the ``wanted`` tokens, and the emptied L1 and L2 served none.
 
-    ``context`` only chooses the diagnosis. The text is judged separately.
+    ``context`` only chooses the diagnosis. The answers are judged separately.
     """
     tokens = restored.tokens
     if tokens.l1:
@@ -132,62 +139,38 @@ def judge_restored(wanted: int, restored: VerifyStep, context: RestoreContext) -
     return None
 
 
-def judge_texts(
-    cold: VerifyStep, warm: VerifyStep, restored: VerifyStep, again: VerifyStep
-) -> tuple[VerifyFault | None, str]:
-    """Returns a fault if L3's text matches neither L1's nor the computed text, and a remark on the engine, or "".
-
-    The output from L3 is compared with that from L1. Recomputing a prompt may round differently from the cached KV,
-    so a difference is only a remark as long as L3 matches one of the two.
-    """
-    if restored.text == warm.text:
-        if cold.text != warm.text:
-            return (
-                None,
-                "the engine itself gives another text when it computes the prompt than from its own cache",
-            )
-        if again.text != restored.text:
-            return (
-                None,
-                "the last answer, from L1, differs from the one restored: the engine itself is not deterministic",
-            )
-        return None, ""
-    if restored.text == cold.text:
-        return (
-            None,
-            "the engine itself gives another text from L1 than when it computes; L3 agrees with the computed one",
+def judge_answers(judgement: Judgement, samples: Sequence[PromptSample]) -> VerifyFault | None:
+    """Returns the fault for a final comparison of the answers; ``None`` if they are right."""
+    last = samples[-1]
+    if judgement.outcome is Comparison.L1_IS_WRONG:
+        return VerifyFault(
+            "wrong-cache",
+            f"the engine's own cache gives wrong answers: {judgement.evidence}"
+            f"{_quote_texts(last.computed, last.from_l1[0])}",
+            "turn its prefix caching and L3 off, and report it to the engine's makers",
         )
-    if warm.text != again.text:
-        return (
-            VerifyFault(
-                "engine-differs",
-                "the engine gives different texts for one prompt even from L1, so the texts prove nothing about L3",
-                "verify with a deterministic engine: temperature 0, no speculative decoding, no other load",
-            ),
-            "",
-        )
-    return (
-        VerifyFault(
-            "wrong-text",
-            "what L3 gave back changed the text: wrong KV is worse than none",
+    if judgement.outcome is Comparison.POOL_IS_WRONG:
+        worst = max(last.from_pool, key=lambda answer: distance(answer, last.computed))
+        # Without L1 there is no telling whether the pool or any cache would give these answers.
+        return VerifyFault(
+            "wrong-text" if last.from_l1 else "text-differs",
+            f"L3 gives wrong answers: {judgement.evidence}{_quote_texts(last.computed, worst)}",
             "kvtierctl purge, then verify again; if it stays, take L3 off the engine and report it",
-        ),
-        "",
-    )
+        )
+    if judgement.outcome is Comparison.UNDECIDED:
+        return VerifyFault(
+            "engine-differs",
+            f"the answers vary too much to prove anything: {judgement.evidence}",
+            "verify again when the engine has no other load",
+        )
+    return None
 
 
-def judge_text_without_l1(cold: VerifyStep, restored: VerifyStep) -> VerifyFault | None:
-    """Returns a fault if the text from L3 differs from the computed text, else ``None``.
-
-    Without L1 there is no answer from cached KV to compare with, so a difference may come from rounding.
-    """
-    if restored.text == cold.text:
-        return None
-    return VerifyFault(
-        "text-differs",
-        "the text from L3 differs from the computed one; with prefix caching off, wrong KV cannot be told from rounding",
-        "verify with other --seed values, and once with prefix caching on; if they fail too, take L3 off the engine",
-    )
+def _quote_texts(computed: ProbeAnswer, cached: ProbeAnswer) -> str:
+    """Returns both texts in parentheses, or "" if they are equal."""
+    if computed.text == cached.text:
+        return ""
+    return f" (computed {computed.text[:MAX_QUOTED_CHARS]!r}, cached {cached.text[:MAX_QUOTED_CHARS]!r})"
 
 
 def judge_again(again: VerifyStep) -> VerifyFault | None:

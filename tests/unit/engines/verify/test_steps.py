@@ -3,16 +3,18 @@
 import asyncio
 import contextlib
 import json
+import zlib
 from types import SimpleNamespace
 
 import pytest
 
+from kvtierd.engines.verify import steps as proof_module
+from kvtierd.engines.verify.engine_under_test import EngineUnderTest
+from kvtierd.engines.verify.prompts import nth_seed, random_prompt
+from kvtierd.engines.verify.steps import ProofOptions, verify_engine
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plan.engine import EngineObservation, HttpCall, TierTokens
 from kvtierd.plan.model import EngineTalk, UnitSpec
-from kvtierd.workload.verify import proof as proof_module
-from kvtierd.workload.verify.engine_under_test import EngineUnderTest
-from kvtierd.workload.verify.proof import ProofOptions, random_prompt, verify_engine
 
 pytestmark = pytest.mark.slow
 
@@ -34,7 +36,9 @@ class Engine:
         self.requests.append(body)
         prompt = body["prompt"]
         blocks = [prompt[: (n + 1) * BLOCK] for n in range((len(prompt) - 1) // BLOCK)]
-        l1 = sum(block in self.l1 for block in blocks)
+        if "large unit" in self.faults:
+            blocks = blocks[: len(blocks) // 100 * 100]
+        l1 = max(0, sum(block in self.l1 for block in blocks) - ("drafts" in self.faults))
         l3 = sum(block in self.l3 for block in blocks[l1:])
         if "remembers a miss" in self.faults:
             now = proof_module.time.monotonic()
@@ -57,7 +61,8 @@ class Engine:
             new = set(blocks) - self.l3
             self.l3 |= new
             self.counts["written"] += len(new) * BLOCK
-        text = "wrong" if "wrong text" in self.faults and l3 else "right"
+        is_wrong = ("wrong text" in self.faults and l3) or ("wrong cache" in self.faults and l1 + l3)
+        text = "!!!!" if is_wrong else chr(0x4E00 + zlib.crc32(prompt.encode()) % 9999)
         usage = {"prompt": len(prompt)}
         if self.details:
             usage |= {"l1": l1 * BLOCK, "l3": l3 * BLOCK}
@@ -93,6 +98,8 @@ class Engine:
             status = 200
             if path == "/v1/completions" and self.is_too_long(body):
                 status, answer = 400, {"error": {"message": TOO_LONG, "type": "BadRequestError" * 20}}
+            elif path == "/v1/completions" and "logprobs" in body and "refuses logprobs" in self.faults:
+                status, answer = 400, {}
             elif path == "/v1/completions":
                 if "hangs" in self.faults:
                     await asyncio.Event().wait()
@@ -237,7 +244,7 @@ async def test_a_sound_engine_is_proved():
     assert proof.remarks == ()
     assert engine.l3  # was never emptied
     assert {(r["temperature"], r["model"], r["prompt"]) for r in engine.requests} == {
-        (0, "m", random_prompt(7, 1050))
+        (0, "m", random_prompt(nth_seed(7, number), 1050)) for number in (0, 1)
     }
 
 
@@ -249,6 +256,10 @@ async def test_a_sound_engine_is_proved():
         (Engine("purged", written=False), "not-restored"),
         (Engine("small host"), "partly-restored"),
         (Engine("wrong text"), "wrong-text"),
+        (Engine("wrong cache"), "wrong-cache"),
+        (Engine("drafts"), None),
+        (Engine("refuses logprobs"), None),
+        (Engine("large unit"), "no-l1-hit"),
         (Engine("no flush"), "flush-no-effect"),
         (Engine(details=False), None),
         (Engine(written=False), None),
@@ -259,6 +270,19 @@ async def test_a_sound_engine_is_proved():
 async def test_each_fault_has_its_reason(engine, expected):
     proof = await run(engine, deadline_seconds=0.1 if expected == "deadline" else 60.0)
     assert (proof.fault and proof.fault.code) == expected
+
+
+async def test_without_a_length_the_prompt_grows_until_l1_hits():
+    proof = await run(Engine("large unit"), length=None)
+    assert (proof.fault, proof.steps[0].tokens.prompt, proof.steps[2].tokens.l3) == (None, 12_000, 10_000)
+
+
+async def test_an_automatic_proof_flushes_nothing_once_a_client_has_come():
+    engine = Engine("others")
+    with pytest.raises(WorkloadError, match="has served"):
+        await run(engine, yields_to_clients=True)
+    assert engine.flushes == 0
+    assert (await run(Engine(), yields_to_clients=True)).fault is None
 
 
 async def test_l3_that_is_late_is_asked_again_and_that_is_said():

@@ -1,7 +1,8 @@
-"""Sends an engine the same prompt four times and checks which tier served it.
+"""Sends an engine the same prompt several times, checks which tier served it, and compares the answers.
 
-Cold; from L1; then L1 and L2 are emptied and it must come from L3; then from L1 again. L3 itself is never emptied.
-An engine without L3 is asked twice, which proves L1. One that embeds or reranks only has to answer.
+Cold; from L1; then it must come from L3; then from L1 again. A guard lets the third pass L1. Any other engine's L1 and L2
+are emptied for it, but never L3. An engine without L3 proves only L1, and one that embeds or reranks only has to answer.
+If the answers differ, all is repeated with further prompts.
 
 Each data-parallel rank has an L1 of its own, so all of this is asked of one rank. Then another rank must get it from L3.
 """
@@ -11,25 +12,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import functools
-import json
 import math
-import random
 import re
 import time
 from collections.abc import Callable
-from importlib import resources
 
 from kvtierd.base.deadline import WaitLimit, wait_timeout
-from kvtierd.base.http import fetch_text
 from kvtierd.engines.client import EngineRefusedError
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.ranks import RankAddress, list_ranks
-from kvtierd.engines.scraper import fetch_metrics
-from kvtierd.errors import KvtierError, WorkloadError
-from kvtierd.plan.engine import EngineObservation, HttpCall, TierTokens
-from kvtierd.workload.verify.engine_under_test import EngineUnderTest, miss_memory_seconds
-from kvtierd.workload.verify.verdict import (
+from kvtierd.engines.verify.asking import SCRAPE_SECONDS, Asker, Route
+from kvtierd.engines.verify.comparison import Comparison, ProbeAnswer, PromptSample, judge
+from kvtierd.engines.verify.engine_under_test import EngineUnderTest, miss_memory_seconds
+from kvtierd.engines.verify.prompts import nth_seed, random_prompt
+from kvtierd.engines.verify.verdict import (
     MIN_RESTORED_SHARE,
     RestoreContext,
     StepName,
@@ -37,26 +33,31 @@ from kvtierd.workload.verify.verdict import (
     VerifyStep,
     is_enough_restored,
     judge_again,
+    judge_answers,
     judge_cold,
     judge_restored,
     judge_shared,
-    judge_text_without_l1,
-    judge_texts,
     judge_warm,
     shows_l3,
 )
+from kvtierd.errors import KvtierError, WorkloadError
+from kvtierd.plan.engine import EngineObservation, TierTokens
 
-SOURCE_TEXT_FILE = "alice_in_wonderland.txt"
 RESTORE_ATTEMPTS = 3
+USUAL_LENGTH = 3000
 MIN_LENGTH = 200
+MAX_GROWN_LENGTH = 200_000  # two blocks of 16,384 tokens
+MIN_GROWN_TOKENS = 512  # several blocks, and more than SGLang needs to ask L3
+CHARACTERS_PER_TOKEN = 6  # English text has about 4, so a prompt of this length fills a block for certain
 SPECIAL_TOKENS = 8  # what a tokenizer may add to a prompt, whose characters take at most a token each
+NOISE_REPEATS = 2
 PUSH_OUT_FACTOR = 1.25  # times the tokens of L1
 PUSH_OUT_REQUESTS = 4  # at a time
 STABLE_SECONDS = 1.5
 COUNTER_LAG_SECONDS = 5.0
-SCRAPE_SECONDS = 5.0
 MAX_PROBE_TOKENS = 64
 """The prompt tokens that kvtierd's readiness probe may account for on an otherwise unused engine."""
+IN_USE = "verify.in-use"
 
 Say = Callable[[str], None]
 
@@ -65,13 +66,14 @@ Say = Callable[[str], None]
 class ProofOptions:
     """The options of a verification.
 
-    ``length`` is the prompt's in characters. ``settle_seconds`` is waited before L1 is emptied when the engine does not
-    say how much it has written to L3. ``yes``: others' blocks in L1 and L2 may be dropped. ``restart``: empty them by a
-    restart. ``answer_only``: no tier is verified.
+    ``length`` is the prompt's in characters; without it, it grows from ``first_length``. ``settle_seconds`` is waited
+    before L1 is emptied when the engine does not say how much it has written to L3. ``yes``: others' blocks in L1 and
+    L2 may be dropped. ``restart``: empty them by a restart. ``answer_only``: no tier is verified.
+    ``yields_to_clients``: nothing is flushed once a client has come. ``rank_offset`` chooses the data-parallel rank.
     """
 
     seed: int
-    length: int = 3000
+    length: int | None = None
     max_tokens: int = 16
     model: str = ""
     deadline_seconds: float = 180.0
@@ -80,6 +82,9 @@ class ProofOptions:
     restart: bool = False
     answer_only: bool = False
     deadline_follows_starts: bool = False
+    yields_to_clients: bool = False
+    rank_offset: int = 0
+    first_length: int = USUAL_LENGTH
 
     @property
     def limit(self) -> WaitLimit:
@@ -90,7 +95,9 @@ class ProofOptions:
 class Proof:
     """The result. ``fault`` is ``None`` if every step passed; ``l1_only`` means that L1 works and there is no L3.
 
-    ``answered`` is the route at which the engine has answered, if no more than that was verified.
+    ``answered`` is the route at which the engine has answered, if no more than that was verified. ``evidence`` has
+    the distances of right answers. ``saved`` is the seed and length of the last prompts, for ``judge_stored_blocks``.
+    ``had_clients``: with ``yields_to_clients``, others may have used the engine by the time of a fault.
     """
 
     engine: str
@@ -100,6 +107,9 @@ class Proof:
     remarks: tuple[str, ...]
     l1_only: bool = False
     answered: str = ""
+    evidence: str = ""
+    saved: tuple[int, int] | None = None
+    had_clients: bool = False
 
 
 async def verify_engine(subject: EngineUnderTest, options: ProofOptions, say: Say) -> Proof:
@@ -128,6 +138,9 @@ async def verify_engine(subject: EngineUnderTest, options: ProofOptions, say: Sa
         tuple(run.remarks),
         run.l1_only,
         run.answered,
+        run.evidence,
+        run.saved,
+        had_clients=options.yields_to_clients and run.fault is not None and await run.has_clients(),
     )
 
 
@@ -136,7 +149,16 @@ class _Verification:
         self._subject = subject
         self._options = options
         self._say = say
-        self._model = options.model
+        self._asker = Asker(
+            subject, max_tokens=options.max_tokens, timeout_seconds=options.deadline_seconds + 5
+        )
+        block_length = (subject.spec.pool_support.block_tokens or 0) * CHARACTERS_PER_TOKEN
+        self._length = options.length or max(options.first_length, block_length)
+        self._max_length = options.length or MAX_GROWN_LENGTH
+        self._prompt_count = 0
+        self._seed = options.seed  # of the present prompt
+        self._answers: dict[StepName, ProbeAnswer] = {}  # to the present prompt
+        self._other_answer = ProbeAnswer("")
         self._written_before: int | None = None
         self.steps: list[VerifyStep] = []
         self.remarks: list[str] = []
@@ -145,10 +167,12 @@ class _Verification:
         self.is_restarting = False
         self.l1_only = False
         self.answered = ""
+        self.evidence = ""
+        self.saved: tuple[int, int] | None = None
+        self._has_l3 = False
         self._ranks: tuple[RankAddress, ...] = ()
         self._l1_is_off = False
-        self._filler_prompt_count = 0  # prompts sent to fill L1; each attempt goes on with new ones
-        self._miss_forgotten_at = 0.0
+        self._miss_forgotten_at: float | None = None
         self._loses_pool = options.restart and subject.holds_pool
 
     @property
@@ -183,50 +207,137 @@ class _Verification:
             self.answered = generation.path
 
     async def _prove_tiers(self) -> None:
-        """Runs the steps that the engine's tiers and ranks allow, and records the first fault."""
-        if not self._model:
-            self._model, _ = await self._fetch_served_model()
-        first = await self._scrape()
+        """Samples prompts until the comparison of their answers is final, and records the first fault."""
         subject = self._subject
-        self._ranks = list_ranks(subject.driver, first)
-        has_l3 = not subject.detached and (subject.spec.uses_pool or bool(first and first.l3_query_tokens))
-        if has_l3:
+        self._asker.model = self._options.model or (await self._asker.fetch_served_model())[0]
+        first = await self._asker.scrape()
+        ranks = list_ranks(subject.driver, first)
+        offset = self._options.rank_offset % max(1, len(ranks))
+        self._ranks = ranks[offset:] + ranks[:offset]
+        self._has_l3 = not subject.detached and (
+            subject.spec.uses_pool or bool(first and first.l3_query_tokens)
+        )
+        if self._has_l3:
             await self._check_flush_allowed(first)
-        self._written_before = None if first is None else first.l3_written_tokens
-        cold = await self._run_cold_step()
-        seconds = 0.0 if self._options.restart else miss_memory_seconds(subject.driver, subject.spec.argv)
-        self._miss_forgotten_at = time.monotonic() + seconds
-        if self._record_fault(judge_cold(cold)):
-            return
-        sample = await self._scrape()
-        # The cold request was looked up in L3 but not in L1. A counter that is missing (None) proves nothing.
-        self._l1_is_off = bool(sample and sample.l1_query_tokens == 0 and sample.l3_query_tokens)
-        if self._l1_is_off:
-            await self._prove_l3_alone(cold)
-            return
-        warm = await self._run_step("warm")
-        if self._record_fault(judge_warm(warm)):
-            return
-        if not has_l3:  # it may have one that is not the pool
-            sample = await self._scrape()
-            if subject.detached or not shows_l3(warm, sample.l3_query_tokens if sample else None):
-                self._end_without_l3(cold, warm)
+        samples: list[PromptSample] = []
+        while (sample := await self._sample_new_prompt(first)) is not None:
+            samples.append(sample)
+            judgement = judge(samples)
+            if judgement.outcome is Comparison.NEEDS_ANOTHER_PROMPT:
+                self._say("the answers prove nothing yet: once more with another prompt")
+                continue
+            if self._record_fault(judge_answers(judgement, samples)):
                 return
-            # Judged by the first scrape: a later one would count this proof's own requests as use by others.
-            await self._check_flush_allowed(first)
-        wanted_tokens = warm.tokens.l1 or 0
+            self.evidence = judgement.evidence
+            if any(answer.text != sample.computed.text for answer in (*sample.from_l1, *sample.from_pool)):
+                self.remarks.append("the texts differ, but only by rounding at a near tie")
+            if self.l1_only and not subject.l3_optional:
+                remedy = "start it with a KV connector (vLLM) or a storage backend (SGLang)"
+                self.fault = VerifyFault(
+                    "no-l3", "L1 works, but the engine has no L3", subject.detached or remedy
+                )
+            return
+
+    async def _sample_new_prompt(self, first: EngineObservation | None) -> PromptSample | None:
+        """Runs the steps that the engine's tiers and ranks allow. Returns ``None`` after recording a fault."""
+        if not await self._fill_l1():
+            return None
+        cold = self._answers["cold"]
+        from_l1: tuple[ProbeAnswer, ...] = ()
+        if self._l1_is_off:
+            # No hit from L1 tells how much of the prompt fills whole blocks. At least half does, if one block fits.
+            wanted_tokens = (self.steps[0].tokens.prompt or 0) // 2
+        else:
+            warm = self.steps[-1]
+            wanted_tokens = (warm.tokens.l1 or 0) + (warm.tokens.l3 or 0)
+            from_l1 = (self._answers["warm"], *await self._repeat_prompt(Route.L1))
+            if not await self._finds_l3(warm, first):
+                self.l1_only = True
+                return PromptSample(cold, await self._compute_other_prompt(), from_l1, from_l1)
         restored = await self._run_restored_step(wanted_tokens)
         if restored is None:
-            return
-        again = await self._run_step("again")
-        fault, remark = judge_texts(cold, warm, restored, again)
-        if remark:
-            self.remarks.append(remark)
-        if self._record_fault(fault or judge_again(again)):
-            return
-        if shared := await self._run_shared_step(wanted_tokens, restored):
-            fault, _ = judge_texts(cold, warm, shared, again)
-            self._record_fault(fault)
+            return None
+        if self._l1_is_off:
+            # Without a guard, every repetition comes from the pool.
+            same_way = cold if self._subject.probe_key else self._answers["restored"]
+            repeats = (same_way, *await self._repeat_prompt(Route.COMPUTE))
+        else:
+            repeats = from_l1
+            if self._record_fault(judge_again(await self._run_step("again", Route.L1))):
+                return None
+        from_pool = [self._answers["restored"]]
+        if await self._run_shared_step(wanted_tokens, restored):
+            from_pool.append(self._answers["shared"])
+        if self.fault is not None:
+            return None
+        self.saved = (self._seed, self._length)
+        is_same_work = bool(from_l1) and restored.tokens.l3 == wanted_tokens
+        return PromptSample(cold, self._other_answer, repeats, from_l1, tuple(from_pool), is_same_work)
+
+    async def _fill_l1(self) -> bool:
+        """Runs the cold and the warm step with a new prompt, which grows until L1 hits. False after a fault."""
+        while True:
+            self._seed = self._take_seeds(2)  # the second is the other prompt's
+            self.steps = []
+            before = await self._asker.scrape()
+            self._written_before = None if before is None else before.l3_written_tokens
+            cold = await self._run_cold_step()
+            self._miss_forgotten_at = None
+            if not self._subject.probe_key:  # a guard keeps this probe from asking the pool
+                self._note_miss()
+            if self._record_fault(judge_cold(cold)):
+                return False
+            if (cold.tokens.prompt or 0) < MIN_GROWN_TOKENS and self._double_prompt():
+                continue
+            after = await self._asker.scrape()
+            # The cold request was looked up in L3 but not in L1. A counter that is missing (None) proves nothing.
+            self._l1_is_off = bool(after and after.l1_query_tokens == 0 and after.l3_query_tokens)
+            if self._l1_is_off:
+                self._add_remark("the engine's prefix caching is off, so it has no L1 to prove or to empty")
+                return True
+            fault = judge_warm(await self._run_step("warm", Route.L1))
+            if fault is None or fault.code != "no-l1-hit" or not self._double_prompt():
+                return not self._record_fault(fault)
+
+    def _double_prompt(self) -> bool:
+        """Returns false if the prompt may not grow any more."""
+        if 2 * self._length > self._max_length:
+            return False
+        self._length *= 2
+        self._say(f"the prompt is too short: once more with {self._length:,} characters")
+        return True
+
+    def _take_seeds(self, count: int) -> int:
+        """Returns the first of so many seeds that this verification has not used, counted as by ``nth_seed``."""
+        seed = nth_seed(self._options.seed, self._prompt_count)
+        self._prompt_count += count
+        return seed
+
+    def _note_miss(self) -> None:
+        """Records until when the engine remembers the prompt's first miss in L3."""
+        if self._miss_forgotten_at is None and not self._options.restart:
+            seconds = miss_memory_seconds(self._subject.driver, self._subject.spec.argv)
+            self._miss_forgotten_at = time.monotonic() + seconds
+
+    async def _repeat_prompt(self, route: Route) -> list[ProbeAnswer]:
+        prompt = random_prompt(self._seed, self._length)
+        return [(await self._asker.ask(prompt, route, self._main_rank)).answer for _ in range(NOISE_REPEATS)]
+
+    async def _compute_other_prompt(self) -> ProbeAnswer:
+        prompt = random_prompt(nth_seed(self._seed, 1), self._length)
+        return (await self._asker.ask(prompt, Route.L1, self._main_rank)).answer
+
+    async def _finds_l3(self, warm: VerifyStep, first: EngineObservation | None) -> bool:
+        """Returns whether the engine has an L3, which need not be the pool."""
+        if self._has_l3:
+            return True
+        sample = await self._asker.scrape()
+        if self._subject.detached or not shows_l3(warm, sample.l3_query_tokens if sample else None):
+            return False
+        # Judged by the first scrape: a later one would count this proof's own requests as use by others.
+        await self._check_flush_allowed(first)
+        self._has_l3 = True
+        return True
 
     async def _run_cold_step(self) -> VerifyStep:
         """Runs the cold step. If the engine refuses the prompt, shortens it for all steps and retries.
@@ -236,39 +347,25 @@ class _Verification:
         The prompt is shortened only after a refusal, since only the engine knows its number of tokens.
         """
         try:
-            return await self._run_step("cold")
+            return await self._run_step("cold", Route.L1)
         except EngineRefusedError as error:
             if error.status not in {400, 413}:
                 raise
             limit = 0
             with contextlib.suppress(KvtierError):
-                _, limit = await self._fetch_served_model()
+                _, limit = await self._asker.fetch_served_model()
             length = limit - self._options.max_tokens - SPECIAL_TOKENS
-            if not MIN_LENGTH <= length < self._options.length:
+            if not MIN_LENGTH <= length < self._length:
                 message = re.search(r'"message": ?"((?:[^"\\]|\\.)*)', error.why)  # the JSON may be cut off
                 raise EngineRefusedError(
-                    f"{self._subject.spec.name} refuses a prompt of {self._options.length:,} characters",
+                    f"{self._subject.spec.name} refuses a prompt of {self._length:,} characters",
                     status=error.status,
                     why=message[1] if message else error.why,
                     hint="if it is too long for the engine's max-model-len, lower --length or --max-tokens",
                 ) from None
         self.remarks.append(f"the engine takes {limit:,} tokens, so --length was lowered to {length:,}")
-        self._options = dataclasses.replace(self._options, length=length)
+        self._length = self._max_length = length
         return await self._run_cold_step()
-
-    async def _prove_l3_alone(self, cold: VerifyStep) -> None:
-        """Verifies that L3 restores the prompt on an engine without prefix caching, and records any fault.
-
-        The repeated prompt comes from L3 at once, so only the computed text is there to compare with.
-        """
-        self.remarks.append("the engine's prefix caching is off, so it has no L1 to prove or to empty")
-        # No hit from L1 tells how much of the prompt fills whole blocks. At least half does, if one block fits.
-        wanted_tokens = (cold.tokens.prompt or 0) // 2
-        restored = await self._run_restored_step(wanted_tokens)
-        if restored is None or self._record_fault(judge_text_without_l1(cold, restored)):
-            return
-        if shared := await self._run_shared_step(wanted_tokens, restored):
-            self._record_fault(judge_text_without_l1(cold, shared))
 
     async def _run_shared_step(self, wanted_tokens: int, restored: VerifyStep) -> VerifyStep | None:
         """Sends the prompt to the last rank, which is the likeliest to be on another host.
@@ -278,27 +375,15 @@ class _Verification:
         """
         if len(self._ranks) < 2:
             return None
-        shared = await self._run_step("shared", self._ranks[-1])
+        shared = await self._run_step("shared", Route.POOL, self._ranks[-1])
         fault = judge_shared(wanted_tokens, restored, shared)
-        if fault is None:
+        if fault is None or self._answers["shared"].is_broken:
             return shared
         if fault.code == "not-shared" and not self._subject.spec.uses_pool:
-            self.remarks.append(f"{fault.message}: the ranks do not share their L3")
+            self._add_remark(f"{fault.message}: the ranks do not share their L3")
         else:
             self._record_fault(fault)
         return None
-
-    def _end_without_l3(self, cold: VerifyStep, warm: VerifyStep) -> None:
-        """Marks the result as L1 only, and records a fault unless the settings want no L3. Remarks on differing texts."""
-        self.l1_only = True
-        if cold.text != warm.text:
-            self.remarks.append("the engine gives another text from L1 than when it computes the prompt")
-        if not self._subject.l3_optional:
-            self.fault = VerifyFault(
-                "no-l3",
-                "L1 works, but the engine has no L3",
-                self._subject.detached or "start it with a KV connector (vLLM) or a storage backend (SGLang)",
-            )
 
     async def _run_restored_step(self, wanted_tokens: int) -> VerifyStep | None:
         """Empties L1 and L2 and sends the prompt, with retries because L3 is written asynchronously.
@@ -310,7 +395,12 @@ class _Verification:
         for attempt in range(RESTORE_ATTEMPTS):
             if not await self._empty_l1_and_l2():
                 return None
-            restored = await self._run_step("restored")
+            if not attempt:
+                # Now, so that the blocks into which the hit is loaded do not happen to hold the right values still.
+                self._other_answer = await self._compute_other_prompt()
+            restored = await self._run_step("restored", Route.POOL)
+            if self._answers["restored"].is_broken:
+                return restored
             if is_enough_restored(wanted_tokens, restored):
                 # A retry that had to wait for the engine to forget its miss does not show that L3 was slow.
                 if attempt and remembered_seconds <= 0:
@@ -323,11 +413,16 @@ class _Verification:
             if not waiting_may_help or attempt == RESTORE_ATTEMPTS - 1:
                 break
             self._say(f"L3 gave back {restored.tokens.l3 or 0} of {wanted_tokens} tokens: once more")
-            remembered_seconds = self._miss_forgotten_at - time.monotonic()
+            self._note_miss()
+            if (
+                self._subject.probe_key
+            ):  # a probe of the pool saves nothing, and the first save may have been dropped
+                await self._asker.ask(random_prompt(self._seed, self._length), Route.L1, self._main_rank)
+            remembered_seconds = (self._miss_forgotten_at or 0.0) - time.monotonic()
             if remembered_seconds > 0:
                 self._say(f"waiting {remembered_seconds:.0f} s for the engine to forget its first miss")
             await asyncio.sleep(max(2.0 * 2**attempt, remembered_seconds))
-        sample = await self._scrape()
+        sample = await self._asker.scrape()
         setup = self._subject.spec.setup
         stored = RestoreContext(
             is_decode=setup is not None and setup.role == "decode",
@@ -341,17 +436,21 @@ class _Verification:
         )
         return None if self._record_fault(judge_restored(wanted_tokens, restored, stored)) else restored
 
-    async def _probe_whether_unused(self, sample: EngineObservation) -> bool:
+    async def has_clients(self) -> bool:
+        """Returns whether the counters show more than kvtierd's own requests, or are unknown."""
+        return not await self._is_unused(await self._asker.scrape(), self._asker.sent_tokens)
+
+    async def _is_unused(self, sample: EngineObservation | None, own_tokens: int) -> bool:
+        if sample is None or sample.l1_query_tokens is None:
+            return False
+        query_tokens = sample.l1_query_tokens - self._subject.proof_tokens - own_tokens
+        return query_tokens <= MAX_PROBE_TOKENS or await self._probe_whether_unused(sample, query_tokens)
+
+    async def _probe_whether_unused(self, sample: EngineObservation, query_tokens: int) -> bool:
         """Returns whether the engine has served only idle probes. May send one probe to learn a probe's size."""
         talk = self._subject.spec.talk
-        query_tokens = sample.l1_query_tokens
         requests = max((sample.ttft_buckets or {}).values(), default=0)
-        if (
-            talk is None
-            or talk.generation is None
-            or query_tokens is None
-            or query_tokens > requests * MAX_PROBE_TOKENS
-        ):
+        if talk is None or talk.generation is None or query_tokens > requests * MAX_PROBE_TOKENS:
             return False
         try:
             body = await self._subject.send_request(talk.generation, timeout_seconds=SCRAPE_SECONDS)
@@ -361,22 +460,19 @@ class _Verification:
         except (KvtierError, ValueError):
             return False
 
-    async def _check_flush_allowed(self, sample: EngineObservation | None) -> None:
+    async def _check_flush_allowed(self, sample: EngineObservation | None, own_tokens: int = 0) -> None:
         """Raises ``verify.in-use`` without --yes if the engine may be in use, since a flush drops others' blocks.
 
         Unknown counters count as use. May send one probe to the engine.
         """
-        if self._options.yes:
+        empties_nothing = bool(self._subject.probe_key) and not self._options.restart
+        if self._options.yes or empties_nothing or await self._is_unused(sample, own_tokens):
             return
         query_tokens = None if sample is None else sample.l1_query_tokens
-        if query_tokens is not None and query_tokens <= MAX_PROBE_TOKENS:
-            return
-        if sample is not None and await self._probe_whether_unused(sample):
-            return
         how = (
             "is not known to be unused"
             if query_tokens is None
-            else f"has served {query_tokens:,} prompt tokens already"
+            else f"has served {query_tokens - self._subject.proof_tokens:,} prompt tokens already"
         )
         what = "restarted" if self._options.restart else "emptied"
         l3 = "the part of the pool in its processes is lost too" if self._loses_pool else "L3 is not touched"
@@ -384,13 +480,13 @@ class _Verification:
             f"{self._subject.spec.name} {how}: its L1 and L2 have to be {what} for the proof",
             why=f"whoever uses it then waits for what was cached there; {l3}",
             hint="add --yes to accept that",
-            code="verify.in-use",
+            code=IN_USE,
         )
 
     async def _empty_l1_and_l2(self) -> bool:
         """Empties L1 and L2 by a restart, a flush or filler prompts. Records a fault and returns False if impossible.
 
-        If L1 is off and no restart is wanted, does nothing and returns True.
+        If L1 is off or a guard lets probes pass it, and no restart is wanted, does nothing and returns True.
         """
         subject = self._subject
         if self._options.restart:
@@ -407,8 +503,10 @@ class _Verification:
             self.is_restarting = False
             self._written_before = None  # the new process counts from zero
             return True
-        if self._l1_is_off:
+        if self._l1_is_off or subject.probe_key:
             return True
+        if self._options.yields_to_clients:
+            await self._check_flush_allowed(await self._asker.scrape(), self._asker.sent_tokens)
         if subject.flush is None:
             pushed_out = await self._evict_l1_with_fillers()
             if pushed_out:
@@ -434,7 +532,7 @@ class _Verification:
 
         Sends nothing if the engine has an L2, or the size of L1 or of the prompt is unknown.
         """
-        sample = await self._scrape()
+        sample = await self._asker.scrape()
         tokens = self.steps[0].tokens.prompt  # of the cold step; the other prompts have as many characters
         capacity = self._capacity_of_one_rank(sample.l1_capacity_tokens if sample else None)
         if sample is None or not (capacity and tokens) or sample.l2_capacity_tokens:
@@ -442,21 +540,12 @@ class _Verification:
         count = math.ceil(PUSH_OUT_FACTOR * capacity / tokens)
         self._say(f"pushing the prompt out of L1 with {count} others, since the engine has no flush")
         self.current_step = "pushing the prompt out of L1"
-        # The senders share it, so that each number goes to one of them.
-        numbers = iter(range(self._filler_prompt_count, self._filler_prompt_count + count))
-        self._filler_prompt_count += count
+        # The senders share it, so that each seed goes to one of them.
+        seeds = iter([self._take_seeds(1) for _ in range(count)])
 
         async def send_filler_prompts() -> None:
-            for number in numbers:
-                call = self._build_completion_call()
-                other = {
-                    "prompt": random_prompt(self._options.seed + 1 + number, self._options.length),
-                    "max_tokens": 1,
-                }
-                call = call.model_copy(update={"body": {**(call.body or {}), **other}})
-                await self._subject.send_request(
-                    call, timeout_seconds=self._options.deadline_seconds, rank=self._main_rank
-                )
+            for seed in seeds:
+                await self._asker.fill_l1(random_prompt(seed, self._length), self._main_rank)
 
         await asyncio.gather(*(send_filler_prompts() for _ in range(PUSH_OUT_REQUESTS)))
         return True
@@ -470,7 +559,7 @@ class _Verification:
         Stops polling without an error after a third of the deadline.
         """
         self.current_step = "writing to L3"
-        sample = await self._scrape()
+        sample = await self._asker.scrape()
         if sample is None or sample.l3_written_tokens is None:
             self._say(
                 f"waiting {self._options.settle_seconds:g} s for L3 to be written (the engine does not count it)"
@@ -479,15 +568,16 @@ class _Verification:
             return
         self._say("waiting until L3 has been written")
         deadline = time.monotonic() + self._options.deadline_seconds / 3
+        stable_seconds = min(STABLE_SECONDS, self._options.settle_seconds)
         last = self._l3_tokens_written(sample)
         changed_at = time.monotonic()
         while time.monotonic() < deadline:
-            written_tokens = self._l3_tokens_written(await self._scrape())
+            written_tokens = self._l3_tokens_written(await self._asker.scrape())
             if written_tokens != last:
                 last = written_tokens
                 changed_at = time.monotonic()
             is_enough = (written_tokens or 0) >= MIN_RESTORED_SHARE * wanted_tokens
-            if is_enough and time.monotonic() - changed_at >= STABLE_SECONDS:
+            if is_enough and time.monotonic() - changed_at >= stable_seconds:
                 return
             await asyncio.sleep(0.25)
 
@@ -497,7 +587,7 @@ class _Verification:
             return None
         return sample.l3_written_tokens - (self._written_before or 0)
 
-    async def _run_step(self, name: StepName, rank: RankAddress | None = None) -> VerifyStep:
+    async def _run_step(self, name: StepName, route: Route, rank: RankAddress | None = None) -> VerifyStep:
         """Sends the prompt once, by default to the main rank, then records and returns the step.
 
         A "restored" step replaces an earlier attempt. Raises ``WorkloadError`` if the driver cannot read the answer.
@@ -505,25 +595,20 @@ class _Verification:
         rank = rank or self._main_rank
         self.current_step = name
         self._say(f"asking: {name}")
-        before = await self._scrape()
+        before = await self._asker.scrape()
         started = time.perf_counter()
-        body = await self._subject.send_request(
-            self._build_completion_call(), timeout_seconds=self._options.deadline_seconds + 5, rank=rank
-        )
+        prompt = random_prompt(self._seed, self._length)
+        if route is Route.POOL:
+            answer, tokens = await self._asker.ask_pool(prompt, rank)
+        else:
+            answer, tokens = await self._asker.ask(prompt, route, rank)
         seconds = time.perf_counter() - started
-        try:
-            tokens = self._subject.driver.tokens(body)
-            text = self._subject.driver.generated(body)
-        except ValueError as error:
-            raise WorkloadError(
-                f"{self._subject.spec.name} gave an answer that its driver cannot read",
-                why=str(error),
-                hint="is --engine right?",
-                code="verify.answer",
-            ) from None
-        if tokens.l1 is None:
+        if tokens.l1 is None and not self._subject.probe_key:
             tokens = await self._measure_tokens_by_counters(tokens, before)
-        step = VerifyStep(name, tokens, text, seconds, rank.name if rank else None)
+        elif tokens.l1 is None and name != "cold":  # its load has failed, and the guard has computed it anew
+            tokens = TierTokens(prompt=tokens.prompt, l1=0, l3=0, computed=tokens.prompt)
+        self._answers[name] = answer
+        step = VerifyStep(name, tokens, answer.text, seconds, rank.name if rank else None)
         if name == "restored":  # an attempt before this one did not count
             self.steps = [s for s in self.steps if s.name != "restored"]
         self.steps.append(step)
@@ -541,7 +626,7 @@ class _Verification:
         query_tokens = 0
         deadline = time.monotonic() + COUNTER_LAG_SECONDS
         while True:
-            after = await self._scrape()
+            after = await self._asker.scrape()
             if after is not None:
                 # With prefix caching off, vLLM never asks L1, and asks L3 for the whole prompt.
                 counter = "l1_query_tokens" if after.l1_query_tokens else "l3_query_tokens"
@@ -552,78 +637,21 @@ class _Verification:
         if after is None or query_tokens < tokens.prompt:
             return tokens
         if query_tokens > tokens.prompt + MAX_PROBE_TOKENS:  # more than an idle probe
-            remark = "others used the engine meanwhile: its counters are of all requests together"
-            if remark not in self.remarks:
-                self.remarks.append(remark)
+            self._add_remark("others used the engine meanwhile: its counters are of all requests together")
         l1, l2, l3 = (_counter_delta(before, after, f"{tier}_hit_tokens") for tier in ("l1", "l2", "l3"))
         hit_tokens = sum(part or 0 for part in (l1, l2, l3))
         return TierTokens(
             prompt=tokens.prompt, l1=l1, l2=l2, l3=l3, computed=max(0, tokens.prompt - hit_tokens)
         )
 
-    def _build_completion_call(self) -> HttpCall:
-        """Returns the greedy, fixed-length completion request for the verification's prompt.
-
-        ``return_cached_tokens_details`` is SGLang's; other engines ignore it.
-        """
-        body = {
-            "model": self._model,
-            "prompt": random_prompt(self._options.seed, self._options.length),
-            "max_tokens": self._options.max_tokens,
-            "temperature": 0,
-            "seed": 0,
-            "ignore_eos": True,
-            "return_cached_tokens_details": True,
-        }
-        return HttpCall(path="/v1/completions", body=body)
-
-    async def _fetch_served_model(self) -> tuple[str, int]:
-        """Returns the first listed model's name and token limit, which adapters share. An unknown limit is 0.
-
-        Raises ``WorkloadError`` if the engine lists no model.
-        """
-        body = await self._subject.send_request(
-            HttpCall(method="GET", path="/v1/models"), timeout_seconds=10.0
-        )
-        try:
-            model = json.loads(body)["data"][0]
-            return str(model["id"]), int(model.get("max_model_len") or 0)
-        except (ValueError, LookupError, TypeError) as error:
-            raise WorkloadError(
-                f"{self._subject.spec.name} lists no model at /v1/models",
-                why=f"{type(error).__name__}: {error}",
-                hint="is it an OpenAI-compatible server?",
-                code="verify.answer",
-            ) from None
-
-    async def _scrape(self) -> EngineObservation | None:
-        """Scrapes the engine's metrics; ``None`` if they are unavailable."""
-        if urls := self._subject.spec.metrics_urls:
-            with contextlib.suppress(KvtierError, ValueError):
-                text = await fetch_metrics(
-                    urls, functools.partial(fetch_text, timeout_seconds=SCRAPE_SECONDS)
-                )
-                return self._subject.driver.observe(text)
-        return None
+    def _add_remark(self, remark: str) -> None:
+        if remark not in self.remarks:
+            self.remarks.append(remark)
 
     def _record_fault(self, fault: VerifyFault | None) -> bool:
         """Records the fault, if there is one, and returns whether the proof has failed at this step."""
         self.fault = fault or self.fault
         return fault is not None
-
-
-def random_prompt(seed: int, length: int) -> str:
-    """Returns ``length`` characters of random words with a unique beginning. The same seed gives the same prompt."""
-    text = resources.files("kvtierd.data").joinpath(SOURCE_TEXT_FILE).read_text(encoding="utf-8")
-    # Sorted, because the order of a set differs between processes and the seed has to give the same prompt.
-    words = sorted(set(re.findall(r"[a-z]{3,}", text)))
-    rng = random.Random(seed)
-    drawn = [f"{seed:x}"]
-    size = len(drawn[0])
-    while size < length:
-        drawn.append(rng.choice(words))
-        size += len(drawn[-1]) + 1
-    return " ".join(drawn)[:length]
 
 
 def _counter_delta(before: EngineObservation, after: EngineObservation, field: str) -> int | None:

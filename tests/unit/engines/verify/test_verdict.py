@@ -1,17 +1,16 @@
 import pytest
 
-from kvtierd.plan.engine import TierTokens
-from kvtierd.workload.verify.verdict import (
+from kvtierd.engines.verify.verdict import (
     RestoreContext,
     VerifyStep,
     is_enough_restored,
     judge_again,
     judge_cold,
     judge_restored,
-    judge_texts,
     judge_warm,
     shows_l3,
 )
+from kvtierd.plan.engine import TierTokens
 
 
 def step(l1=0, l2=None, l3=0, text="t", prompt=1000):
@@ -46,8 +45,9 @@ def test_cold(cold, expected):
         (WARM, None),
         (step(l1=960, l2=0), None),
         (step(), "no-l1-hit"),
-        (step(l1=500, l2=460), "l1-incomplete"),
-        (step(l1=500, l3=460), "l1-incomplete"),
+        (step(l1=832, l3=128), None),  # with drafts
+        (step(l1=460, l2=500), "l1-incomplete"),
+        (step(l1=460, l3=500), "l1-incomplete"),
         (step(l1=None), "details-off"),
     ],
 )
@@ -85,24 +85,6 @@ def test_restored(restored, stored, expected):
     assert code(fault) == expected
     assert fault is None or fault.hint
     assert is_enough_restored(WARM.tokens.l1, restored) == (expected is None)
-
-
-@pytest.mark.parametrize(
-    ("texts", "expected", "remark"),
-    [
-        ("aaaa", None, ""),
-        ("baaa", None, "when it computes the prompt"),
-        ("bbab", "wrong-text", ""),
-        ("aaba", "wrong-text", ""),
-        ("abaa", None, "L3 agrees with the computed one"),
-        ("abcd", "engine-differs", ""),
-        ("aaab", None, "not deterministic"),
-    ],
-)
-def test_texts(texts, expected, remark):
-    fault, said = judge_texts(*(step(text=text) for text in texts))
-    assert code(fault) == expected
-    assert (remark in said) if remark else not said
 
 
 def test_again():

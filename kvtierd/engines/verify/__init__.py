@@ -1,0 +1,1 @@
+"""Proves that an engine gets right hits from its tiers: for ``kvtierctl verify``, and after each start."""

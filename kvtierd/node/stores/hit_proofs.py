@@ -1,0 +1,109 @@
+"""Remembers what the proof of each engine's hits has found. ``kvtierd.engines.verify.watch`` makes the proofs."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from pydantic import Field
+
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import HIT_PROOFS
+from kvtierd.base.tasks import suppress_and_log
+from kvtierd.errors import StateError
+from kvtierd.plan.model import UnitSpec
+from kvtierd.plan.record import Record
+
+
+class ProofVerdict(enum.StrEnum):
+    """The state of an engine's proof, as the status and the metrics name it."""
+
+    WAITING = "waiting"  # for the pool, or for the head of a multi-host engine
+    RUNNING = (
+        "running"  # also before the engine is ready, so that no ready engine looks as if no proof were due
+    )
+    RIGHT = "right"
+    WRONG = "wrong"
+    OVERRULED = "overruled"
+    UNDECIDED = "undecided"
+    NOT_NEEDED = "not-needed"
+
+
+class ProofRecord(Record):
+    """The proof of a unit's current or last run.
+
+    Attributes:
+        detail: The evidence, or why there is none.
+        planned_digest: The settings for which a conviction or its overruling holds.
+        probe_key: Lets a probe choose its tier. It outlasts restarts.
+        was_open: Clients may have had hits from the pool, or saved to it.
+        is_healed: The healing after a conviction has been begun, or was not needed.
+        is_overruled: No proof takes the pool, until one finds the hits right.
+        unfinished_proofs: How many in a row the engine has not been seen to survive, over all its runs.
+        saved: The seed and length of the prompts that the last right proof has left in the pool.
+        foreign_difference: How the blocks of another host differ, as a clause that names that host.
+        probe_counts: What the proofs have added to the engine's counters; see ``ProofFilter``.
+    """
+
+    verdict: ProofVerdict = ProofVerdict.RUNNING
+    detail: str = ""
+    at_unix_seconds: float = 0.0
+    planned_digest: str = ""
+    probe_key: str = Field(default="", repr=False)
+    was_open: bool = False
+    is_healed: bool = False
+    is_overruled: bool = False
+    unfinished_proofs: int = 0
+    saved: tuple[int, int] | None = None
+    foreign_difference: str = ""
+    probe_counts: dict[str, float] = Field(default_factory=dict)
+
+    @property
+    def is_pending(self) -> bool:
+        return self.verdict in {ProofVerdict.WAITING, ProofVerdict.RUNNING}
+
+    @property
+    def prompt_tokens(self) -> int:
+        """What the proofs have sent to this run."""
+        return int(self.probe_counts.get("l1_query_tokens", 0))
+
+
+class _StoredProofs(Record):
+    engines: dict[str, ProofRecord] = Field(default_factory=dict)
+
+
+class HitProofs:
+    """The records by unit. A run that an earlier release has started has none."""
+
+    def __init__(self, state_dir: Path, warn: Callable[[str], object] = lambda _: None) -> None:
+        self._file = StateFile(state_dir / HIT_PROOFS.name, HIT_PROOFS, warn)
+        self.records = dict(self._file.load(_StoredProofs.from_stored, _StoredProofs()).engines)
+        self._saved = dict(self.records)
+
+    def update(self, unit_id: str, **changes: Any) -> None:
+        self.records[unit_id] = self.records[unit_id].model_copy(update=changes)
+
+    def save(self) -> None:
+        """Writes the records if they have changed. A failed write is not raised."""
+        if self.records == self._saved:
+            return
+        with suppress_and_log("save the proofs of hits", StateError):  # the status reports a full directory
+            self._file.write(_StoredProofs(engines=self.records).model_dump(mode="json"))
+            self._saved = dict(self.records)
+
+    def verdict_of(self, unit_id: str) -> ProofVerdict | None:
+        return self.records[unit_id].verdict if unit_id in self.records else None
+
+    def why_convicted(self, unit_id: str) -> str:
+        """Returns the evidence against the unit's hits, or ""."""
+        is_wrong = self.verdict_of(unit_id) is ProofVerdict.WRONG
+        return self.records[unit_id].detail if is_wrong else ""
+
+    def must_run_without_pool(self, planned: UnitSpec) -> bool:
+        """Returns whether the engine is convicted with these settings, and only a start with L3 off takes its pool."""
+        if not self.why_convicted(planned.id) or self.records[planned.id].planned_digest != planned.digest:
+            return False
+        can_detach = planned.talk is not None and bool(planned.talk.l3_detach)
+        return planned.pool_guard is None and not can_detach

@@ -1,1 +1,0 @@
-"""Verifies that each cache tier of an engine serves a prompt and yields the same output."""

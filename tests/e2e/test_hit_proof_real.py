@@ -1,0 +1,122 @@
+"""The proof of hits in an engine without a guard: the reference engine, over the real pool."""
+
+import json
+import urllib.request
+from pathlib import Path
+
+import pytest
+
+from tests.support.demo_node import TEXT, ask, kvtierctl
+from tests.support.nodes import RealNode
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
+
+TINY = {"engine": {"ref": {"args": {"preset": "tiny"}}}}
+
+
+def wrong_engine(switch, **settings):
+    switch.touch()
+    env = {"PYTHONPATH": Path(__file__).with_name("wrong_engine"), "WRONG_WHILE": switch}
+    return {"engine": {"ref": {"env": env, **settings}}}
+
+
+def verdict(node):
+    return node.unit("engine-ref").hit_proof.verdict
+
+
+def is_second_answer_right(node):
+    """Asks, empties L1, and asks again."""
+    computed = ask(node, TEXT, 16).text
+    wait_until(lambda: sum(client.writes for client in node.status().clients) or node.status().problems)
+    urllib.request.urlopen(f"http://127.0.0.1:{node.engine_port}/reset_prefix_cache", b"", timeout=30).close()
+    return ask(node, TEXT, 16).text == computed
+
+
+def wait_until_it_serves_without_pool(node):
+    def has_lost_pool():
+        is_said = any("kvtier-engine-ref serves without the pool" in text for text in node.status().problems)
+        return is_said and node.unit("engine-ref").state == "ready"
+
+    wait_until(has_lost_pool, 90, node.describe)
+
+
+def test_a_healthy_engine_is_proved_and_its_probes_are_no_traffic():
+    with RealNode(TINY) as node:
+        assert verdict(node) == "right"
+        assert "proof of hits" in kvtierctl(node, "status", "--all")
+        exporter = node.read_settings()["observe"]["exporter"]
+
+        def read_metrics():
+            with urllib.request.urlopen(f"http://{exporter}/metrics", timeout=30) as response:
+                return response.read().decode()
+
+        wait_until(
+            lambda: 'kvtierd_engine_hit_proof{engine="kvtier-engine-ref",verdict="right"} 1' in read_metrics()
+        )
+        for _ in range(2):  # also with a new daemon
+            tiers = wait_until(lambda: [t for t in node.status().tiers if t.HasField("query_tokens")])
+            assert [tier.hit_tokens for tier in tiers] == [0] * len(tiers)
+            assert max(tier.query_tokens for tier in tiers) < 64
+            node.stop_daemon()
+            node.start_daemon()
+            node.wait_ready()
+        assert node.status().notes == []
+        assert json.loads(kvtierctl(node, "verify", "ref", "--json"))["ok"], "it still counts as unused"
+
+
+def test_without_the_proof_wrong_hits_reach_the_clients(tmp_path):
+    """The control of the tests below."""
+    with RealNode(TINY, wrong_engine(tmp_path / "wrong"), {"policy": {"prove_hits": False}}) as node:
+        assert verdict(node) == "not-needed"
+        assert "NOT PROVED (wrong-text)" in kvtierctl(node, "verify", "ref", code=1)
+        assert not is_second_answer_right(node)
+
+
+@pytest.mark.parametrize("l3_switch", [pytest.param(False, marks=pytest.mark.cluster), True])
+def test_wrong_hits_cost_the_pool_until_an_operator_overrules(tmp_path, l3_switch):
+    with RealNode(TINY, wrong_engine(tmp_path / "wrong", l3_switch=l3_switch), wait=False) as node:
+        wait_until_it_serves_without_pool(node)
+        (problem,) = node.status().problems
+        assert "L3 gives wrong answers" in problem
+        assert "kvtierctl l3 attach engine-ref overrules" in problem
+        assert is_second_answer_right(node)
+        assert "tier.purged" not in {event.kind for event in node.client.events()}, "no client had the pool"
+
+        node.stop_daemon()
+        node.start_daemon()
+        wait_until_it_serves_without_pool(node)
+
+        kvtierctl(node, "l3", "attach", "ref")
+        wait_until(lambda: verdict(node) == "overruled" and not node.status().problems, 90, node.describe)
+        node.wait_ready()
+        assert "by an operator's word" in str(node.status().notes)
+        assert "wrong-text" in kvtierctl(node, "verify", "ref", "--yes", code=1)
+
+        (tmp_path / "wrong").unlink()
+        node.restart_engine()
+        assert (verdict(node), node.status().notes) == ("right", [])
+
+
+@pytest.mark.cluster
+def test_probes_that_end_an_engine_do_not_keep_it_down(tmp_path):
+    ending = {"engine": {"ref": {"env": {"END_AT_LOAD": "1"}}}}
+    with RealNode(TINY, wrong_engine(tmp_path / "wrong"), ending, wait=False) as node:
+        wait_until(lambda: "have ended during the proof" in str(node.status().notes), 90, node.describe)
+        assert node.unit("engine-ref").automatic_restarts == 2
+        assert ask(node).text
+
+
+@pytest.mark.cluster
+def test_the_change_that_brings_wrong_hits_is_bad_and_is_taken_back(tmp_path):
+    with RealNode(TINY) as node:
+        wait_until(lambda: json.loads(kvtierctl(node, "rollback", "--list", "--json"))["in_force"])
+        node.configure(wrong_engine(tmp_path / "wrong"))
+
+        done = node.kvtierctl("apply", "--yes", "--wait", "--window", "0", "--rollback")
+
+        assert done.returncode == 1
+        assert "L3 gives wrong answers" in done.stdout + done.stderr
+        node.wait_ready()
+        assert verdict(node) == "right"
+        assert "WRONG_WHILE" not in node.settings.read_text()
