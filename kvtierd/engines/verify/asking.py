@@ -16,7 +16,7 @@ from kvtierd.engines.client import EngineRefusedError
 from kvtierd.engines.probes import DRIVER_SECONDS
 from kvtierd.engines.ranks import RankAddress
 from kvtierd.engines.scraper import fetch_metrics
-from kvtierd.engines.verify.comparison import CANDIDATES, ProbeAnswer, read_answer
+from kvtierd.engines.verify.comparison import CANDIDATES, Generated, read_answer
 from kvtierd.engines.verify.engine_under_test import EngineUnderTest
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.plan.engine import EngineObservation, HttpCall, TierTokens
@@ -38,7 +38,7 @@ class Route(enum.StrEnum):
 class Reply(NamedTuple):
     """An answer, and which tier has served how much of its prompt."""
 
-    answer: ProbeAnswer
+    answer: Generated
     tokens: TierTokens
 
 
@@ -95,7 +95,7 @@ class Asker:
         except EngineRefusedError as error:
             if error.status not in _BROKEN_STATUSES:
                 raise
-            return Reply(ProbeAnswer(f"HTTP {error.status}", is_broken=True), TierTokens())
+            return Reply(Generated(f"HTTP {error.status}", is_broken=True), TierTokens())
 
     async def fill_l1(self, prompt: str, rank: RankAddress | None) -> None:
         """Has the engine compute the prompt, and does not read the answer."""

@@ -33,7 +33,7 @@ class TokenChoice(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class ProbeAnswer:
+class Generated:
     """What an engine has generated. ``is_broken``: it has given an error or no numbers instead, as NaN makes it do."""
 
     text: str
@@ -51,15 +51,15 @@ class PromptSample:
         is_same_work: The hits from L1 and from the pool had the same length.
     """
 
-    computed: ProbeAnswer
-    other: ProbeAnswer
-    repeats: tuple[ProbeAnswer, ...]
-    from_l1: tuple[ProbeAnswer, ...] = ()
-    from_pool: tuple[ProbeAnswer, ...] = ()
+    computed: Generated
+    other: Generated
+    repeats: tuple[Generated, ...]
+    from_l1: tuple[Generated, ...] = ()
+    from_pool: tuple[Generated, ...] = ()
     is_same_work: bool = False
 
 
-class Comparison(enum.Enum):
+class HitOutcome(enum.Enum):
     """What the samples show. If L1 is wrong, so is what the engine saves."""
 
     RIGHT = enum.auto()
@@ -72,29 +72,29 @@ class Comparison(enum.Enum):
 class Judgement(NamedTuple):
     """``evidence`` is a clause with the distances."""
 
-    outcome: Comparison
+    outcome: HitOutcome
     evidence: str
 
 
-def read_answer(body: bytes, text: str) -> ProbeAnswer:
+def read_answer(body: bytes, text: str) -> Generated:
     """Returns the answer in a completion of the OpenAI API. One without log-probabilities has only its text."""
     try:
         logprobs = json.loads(body)["choices"][0]["logprobs"]
         pairs = list(zip(logprobs["tokens"], logprobs["top_logprobs"], strict=True))
         values = [value for _, candidates in pairs for value in candidates.values()]
     except (ValueError, LookupError, TypeError, AttributeError):
-        return ProbeAnswer(text)
+        return Generated(text)
     if not all(isinstance(value, int | float) and not math.isnan(value) for value in values):
-        return ProbeAnswer(text, is_broken=True)
+        return Generated(text, is_broken=True)
     positions = (
         TokenChoice(str(token), {name: max(value, _LOWEST_LOGPROB) for name, value in candidates.items()})
         for token, candidates in pairs
         if candidates
     )
-    return ProbeAnswer(text, tuple(positions))
+    return Generated(text, tuple(positions))
 
 
-def distance(first: ProbeAnswer, second: ProbeAnswer) -> float:
+def distance(first: Generated, second: Generated) -> float:
     """Returns the largest difference of a log-probability, up to the first place at which the tokens differ.
 
     Later tokens follow other texts, so a near tie costs nothing. Without log-probabilities, texts that part at their
@@ -140,17 +140,17 @@ def judge(samples: Sequence[PromptSample]) -> Judgement:
     ]
     would_see_wrong_blocks = other > least_limit
     if would_see_wrong_blocks and not any(is_l1_off + is_pool_off):
-        return Judgement(Comparison.RIGHT, f"hits differ by at most {max(of_l1 + of_pool):.2f}; {scale}")
+        return Judgement(HitOutcome.RIGHT, f"hits differ by at most {max(of_l1 + of_pool):.2f}; {scale}")
     if len(samples) < PROMPTS_TO_CONVICT:
-        return Judgement(Comparison.NEEDS_ANOTHER_PROMPT, "")
+        return Judgement(HitOutcome.NEEDS_ANOTHER_PROMPT, "")
     if all(is_l1_off):
         evidence = f"hits from L1 differ from the computed answers by {_list_distances(of_l1)}; {scale}"
-        return Judgement(Comparison.L1_IS_WRONG, evidence)
+        return Judgement(HitOutcome.L1_IS_WRONG, evidence)
     if all(is_pool_off):
         evidence = f"hits from the pool differ from the right answers by {_list_distances(of_pool)}; {scale}"
-        return Judgement(Comparison.POOL_IS_WRONG, evidence)
+        return Judgement(HitOutcome.POOL_IS_WRONG, evidence)
     worst = list(map(max, of_l1, of_pool))
-    return Judgement(Comparison.UNDECIDED, f"hits differ by {_list_distances(worst)}; {scale}")
+    return Judgement(HitOutcome.UNDECIDED, f"hits differ by {_list_distances(worst)}; {scale}")
 
 
 def _l1_distance(sample: PromptSample) -> float:

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from kvtierd.cluster.peers.facts import ProofFacts
 from kvtierd.engines.ranks import list_ranks
 from kvtierd.engines.verify.asking import Asker
-from kvtierd.engines.verify.comparison import Comparison, Judgement
+from kvtierd.engines.verify.comparison import HitOutcome, Judgement
 from kvtierd.engines.verify.engine_under_test import EngineUnderTest
 from kvtierd.engines.verify.steps import IN_USE, ProofOptions, verify_engine
 from kvtierd.engines.verify.stored_blocks import judge_stored_blocks
@@ -63,7 +63,7 @@ async def prove_new_blocks(subject: EngineUnderTest, rank_offset: int) -> ProofF
 async def find_wrong_own_blocks(subject: EngineUnderTest, saved: tuple[int, int], rank_offset: int) -> str:
     """Returns the evidence if the blocks of the engine's last proof have gone wrong in the pool, else ""."""
     judgement = await _judge_saved_prompts(subject, *saved, rank_offset)
-    if judgement is None or judgement.outcome is not Comparison.POOL_IS_WRONG:
+    if judgement is None or judgement.outcome is not HitOutcome.POOL_IS_WRONG:
         return ""
     return f"blocks that it saved earlier have gone wrong: {judgement.evidence}"
 
@@ -73,9 +73,9 @@ async def compare_foreign_blocks(
 ) -> str | None:
     """Returns how the blocks of another host's proof differ, or "". ``None``: they give no hit here."""
     judgement = await _judge_saved_prompts(subject, peer.seed, peer.length, rank_offset)
-    if judgement is None or judgement.outcome is Comparison.UNDECIDED:
+    if judgement is None or judgement.outcome is HitOutcome.UNDECIDED:
         return None
-    if judgement.outcome is Comparison.RIGHT:
+    if judgement.outcome is HitOutcome.RIGHT:
         return ""
     return f"blocks that {peer.unit} on {node} has saved: {judgement.evidence}"
 

@@ -22,7 +22,7 @@ from kvtierd.engines.client import EngineRefusedError
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.ranks import RankAddress, list_ranks
 from kvtierd.engines.verify.asking import SCRAPE_SECONDS, Asker, Route
-from kvtierd.engines.verify.comparison import Comparison, ProbeAnswer, PromptSample, judge
+from kvtierd.engines.verify.comparison import Generated, HitOutcome, PromptSample, judge
 from kvtierd.engines.verify.engine_under_test import EngineUnderTest, miss_memory_seconds
 from kvtierd.engines.verify.prompts import nth_seed, random_prompt
 from kvtierd.engines.verify.verdict import (
@@ -157,8 +157,8 @@ class _Verification:
         self._max_length = options.length or MAX_GROWN_LENGTH
         self._prompt_count = 0
         self._seed = options.seed  # of the present prompt
-        self._answers: dict[StepName, ProbeAnswer] = {}  # to the present prompt
-        self._other_answer = ProbeAnswer("")
+        self._answers: dict[StepName, Generated] = {}  # to the present prompt
+        self._other_answer = Generated("")
         self._written_before: int | None = None
         self.steps: list[VerifyStep] = []
         self.remarks: list[str] = []
@@ -223,7 +223,7 @@ class _Verification:
         while (sample := await self._sample_new_prompt(first)) is not None:
             samples.append(sample)
             judgement = judge(samples)
-            if judgement.outcome is Comparison.NEEDS_ANOTHER_PROMPT:
+            if judgement.outcome is HitOutcome.NEEDS_ANOTHER_PROMPT:
                 self._say("the answers prove nothing yet: once more with another prompt")
                 continue
             if self._record_fault(judge_answers(judgement, samples)):
@@ -243,7 +243,7 @@ class _Verification:
         if not await self._fill_l1():
             return None
         cold = self._answers["cold"]
-        from_l1: tuple[ProbeAnswer, ...] = ()
+        from_l1: tuple[Generated, ...] = ()
         if self._l1_is_off:
             # No hit from L1 tells how much of the prompt fills whole blocks. At least half does, if one block fits.
             wanted_tokens = (self.steps[0].tokens.prompt or 0) // 2
@@ -319,11 +319,11 @@ class _Verification:
             seconds = miss_memory_seconds(self._subject.driver, self._subject.spec.argv)
             self._miss_forgotten_at = time.monotonic() + seconds
 
-    async def _repeat_prompt(self, route: Route) -> list[ProbeAnswer]:
+    async def _repeat_prompt(self, route: Route) -> list[Generated]:
         prompt = random_prompt(self._seed, self._length)
         return [(await self._asker.ask(prompt, route, self._main_rank)).answer for _ in range(NOISE_REPEATS)]
 
-    async def _compute_other_prompt(self) -> ProbeAnswer:
+    async def _compute_other_prompt(self) -> Generated:
         prompt = random_prompt(nth_seed(self._seed, 1), self._length)
         return (await self._asker.ask(prompt, Route.L1, self._main_rank)).answer
 

@@ -6,7 +6,7 @@ import itertools
 
 from kvtierd.engines.ranks import RankAddress
 from kvtierd.engines.verify.asking import Asker, Route
-from kvtierd.engines.verify.comparison import Comparison, Judgement, PromptSample, judge
+from kvtierd.engines.verify.comparison import HitOutcome, Judgement, PromptSample, judge
 from kvtierd.engines.verify.prompts import nth_seed, random_prompt
 
 
@@ -24,6 +24,6 @@ async def judge_stored_blocks(
         other = await asker.ask(other_prompt, Route.COMPUTE, rank)
         samples.append(PromptSample(computed[0], other.answer, tuple(computed), from_pool=(hit.answer,)))
         judgement = judge(samples)
-        if judgement.outcome is not Comparison.NEEDS_ANOTHER_PROMPT:
+        if judgement.outcome is not HitOutcome.NEEDS_ANOTHER_PROMPT:
             return judgement
     return None

@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Final, Literal
 
-from kvtierd.engines.verify.comparison import Comparison, Judgement, ProbeAnswer, PromptSample, distance
+from kvtierd.engines.verify.comparison import Generated, HitOutcome, Judgement, PromptSample, distance
 from kvtierd.plan.engine import TierTokens
 from kvtierd.plan.model_cache import PoolSupport
 
@@ -142,14 +142,14 @@ def judge_restored(wanted: int, restored: VerifyStep, context: RestoreContext) -
 def judge_answers(judgement: Judgement, samples: Sequence[PromptSample]) -> VerifyFault | None:
     """Returns the fault for a final comparison of the answers; ``None`` if they are right."""
     last = samples[-1]
-    if judgement.outcome is Comparison.L1_IS_WRONG:
+    if judgement.outcome is HitOutcome.L1_IS_WRONG:
         return VerifyFault(
             "wrong-cache",
             f"the engine's own cache gives wrong answers: {judgement.evidence}"
             f"{_quote_texts(last.computed, last.from_l1[0])}",
             "turn its prefix caching and L3 off, and report it to the engine's makers",
         )
-    if judgement.outcome is Comparison.POOL_IS_WRONG:
+    if judgement.outcome is HitOutcome.POOL_IS_WRONG:
         worst = max(last.from_pool, key=lambda answer: distance(answer, last.computed))
         # Without L1 there is no telling whether the pool or any cache would give these answers.
         return VerifyFault(
@@ -157,7 +157,7 @@ def judge_answers(judgement: Judgement, samples: Sequence[PromptSample]) -> Veri
             f"L3 gives wrong answers: {judgement.evidence}{_quote_texts(last.computed, worst)}",
             "kvtierctl purge, then verify again; if it stays, take L3 off the engine and report it",
         )
-    if judgement.outcome is Comparison.UNDECIDED:
+    if judgement.outcome is HitOutcome.UNDECIDED:
         return VerifyFault(
             "engine-differs",
             f"the answers vary too much to prove anything: {judgement.evidence}",
@@ -166,7 +166,7 @@ def judge_answers(judgement: Judgement, samples: Sequence[PromptSample]) -> Veri
     return None
 
 
-def _quote_texts(computed: ProbeAnswer, cached: ProbeAnswer) -> str:
+def _quote_texts(computed: Generated, cached: Generated) -> str:
     """Returns both texts in parentheses, or "" if they are equal."""
     if computed.text == cached.text:
         return ""

@@ -5,8 +5,8 @@ import random
 import pytest
 
 from kvtierd.engines.verify.comparison import (
-    Comparison,
-    ProbeAnswer,
+    Generated,
+    HitOutcome,
     PromptSample,
     TokenChoice,
     distance,
@@ -20,7 +20,7 @@ BEST = {"a": -0.2, "b": -2.0, "c": -3.0, "d": -4.0, "e": -5.0}
 def answer(logprobs=BEST, *, shift=0.0):
     shifted = {token: value + shift for token, value in logprobs.items()}
     token = max(shifted, key=shifted.get)
-    return ProbeAnswer(token, (TokenChoice(token, shifted),))
+    return Generated(token, (TokenChoice(token, shifted),))
 
 
 RIGHT = answer()
@@ -34,7 +34,7 @@ def sample(*, l1=RIGHT, pool=RIGHT, other=OTHER, is_same_work=True):
 
 def final_outcome(make_sample):
     samples = [make_sample()]
-    while (outcome := judge(samples).outcome) is Comparison.NEEDS_ANOTHER_PROMPT:
+    while (outcome := judge(samples).outcome) is HitOutcome.NEEDS_ANOTHER_PROMPT:
         samples.append(make_sample())
     return outcome
 
@@ -42,18 +42,18 @@ def final_outcome(make_sample):
 @pytest.mark.parametrize(
     ("one", "expected"),
     [
-        (sample(), Comparison.RIGHT),
+        (sample(), HitOutcome.RIGHT),
         (
             sample(l1=answer(shift=-0.5), pool=answer(shift=-0.5)),
-            Comparison.RIGHT,
+            HitOutcome.RIGHT,
         ),  # a cache rounds otherwise
-        (sample(l1=answer(shift=-0.5)), Comparison.RIGHT),
-        (sample(pool=answer(shift=-0.6)), Comparison.POOL_IS_WRONG),  # although the text is the same
-        (sample(pool=answer(shift=-0.6), is_same_work=False), Comparison.RIGHT),
-        (sample(pool=GARBAGE), Comparison.POOL_IS_WRONG),
-        (sample(pool=ProbeAnswer("HTTP 500", is_broken=True)), Comparison.POOL_IS_WRONG),
-        (sample(l1=GARBAGE, pool=GARBAGE), Comparison.L1_IS_WRONG),
-        (sample(other=RIGHT), Comparison.UNDECIDED),  # it would answer so with any blocks
+        (sample(l1=answer(shift=-0.5)), HitOutcome.RIGHT),
+        (sample(pool=answer(shift=-0.6)), HitOutcome.POOL_IS_WRONG),  # although the text is the same
+        (sample(pool=answer(shift=-0.6), is_same_work=False), HitOutcome.RIGHT),
+        (sample(pool=GARBAGE), HitOutcome.POOL_IS_WRONG),
+        (sample(pool=Generated("HTTP 500", is_broken=True)), HitOutcome.POOL_IS_WRONG),
+        (sample(l1=GARBAGE, pool=GARBAGE), HitOutcome.L1_IS_WRONG),
+        (sample(other=RIGHT), HitOutcome.UNDECIDED),  # it would answer so with any blocks
     ],
 )
 def test_outcomes(one, expected):
@@ -61,22 +61,22 @@ def test_outcomes(one, expected):
 
 
 def test_a_right_engine_needs_one_prompt_and_one_outlier_convicts_nobody():
-    assert judge([sample()]).outcome is Comparison.RIGHT
-    assert judge([sample(pool=GARBAGE), sample(pool=GARBAGE), sample()]).outcome is Comparison.UNDECIDED
+    assert judge([sample()]).outcome is HitOutcome.RIGHT
+    assert judge([sample(pool=GARBAGE), sample(pool=GARBAGE), sample()]).outcome is HitOutcome.UNDECIDED
 
 
 def test_a_near_tie_costs_nothing_although_the_texts_part():
-    first = ProbeAnswer(
+    first = Generated(
         "ax", (TokenChoice("a", {"a": -0.900, "b": -0.902}), TokenChoice("x", {"x": -0.1, "y": -7.0}))
     )
-    second = ProbeAnswer(
+    second = Generated(
         "bz", (TokenChoice("b", {"b": -0.898, "a": -0.900}), TokenChoice("z", {"z": -0.1, "y": -2.0}))
     )
     assert distance(first, second) == pytest.approx(0.004)
 
 
 def test_without_log_probabilities_texts_are_the_farther_the_earlier_they_part():
-    assert [distance(ProbeAnswer("abcd"), ProbeAnswer(text)) for text in ("abcd", "abcx", "xbcd")] == [
+    assert [distance(Generated("abcd"), Generated(text)) for text in ("abcd", "abcx", "xbcd")] == [
         0,
         0.25,
         1,
@@ -99,10 +99,10 @@ def test_noise_convicts_no_right_engine_and_hides_no_garbage(is_one_offset):
         return PromptSample(noisy(RIGHT), noisy(OTHER), from_l1, from_l1, (noisy(pool),), is_same_work=True)
 
     assert {final_outcome(lambda: make_sample(RIGHT)) for _ in range(2000)} <= {
-        Comparison.RIGHT,
-        Comparison.UNDECIDED,
+        HitOutcome.RIGHT,
+        HitOutcome.UNDECIDED,
     }
-    assert {final_outcome(lambda: make_sample(GARBAGE)) for _ in range(100)} == {Comparison.POOL_IS_WRONG}
+    assert {final_outcome(lambda: make_sample(GARBAGE)) for _ in range(100)} == {HitOutcome.POOL_IS_WRONG}
 
 
 def completion(logprobs):
@@ -114,12 +114,12 @@ def completion(logprobs):
     [
         (
             {"tokens": ["a"], "top_logprobs": [{"a": -1, "b": -9999.0}]},
-            ProbeAnswer("t", (TokenChoice("a", {"a": -1, "b": -30}),)),
+            Generated("t", (TokenChoice("a", {"a": -1, "b": -30}),)),
         ),
-        ({"tokens": ["a"], "top_logprobs": [{"a": math.nan}]}, ProbeAnswer("t", is_broken=True)),
-        ({"tokens": ["a"], "top_logprobs": [{"a": None}]}, ProbeAnswer("t", is_broken=True)),
-        ({"tokens": ["a"], "top_logprobs": [None]}, ProbeAnswer("t")),
-        (None, ProbeAnswer("t")),
+        ({"tokens": ["a"], "top_logprobs": [{"a": math.nan}]}, Generated("t", is_broken=True)),
+        ({"tokens": ["a"], "top_logprobs": [{"a": None}]}, Generated("t", is_broken=True)),
+        ({"tokens": ["a"], "top_logprobs": [None]}, Generated("t")),
+        (None, Generated("t")),
     ],
 )
 def test_reading(logprobs, expected):
