@@ -216,7 +216,7 @@ STAGES = (
     Stage(
         "engines-release",
         Level.RELEASE,
-        30,
+        42,
         ("make setup-engines", f"pytest -n 2 {BY_FILE} tests/engines"),
         ("engines",),
         ("g++", "libibverbs.so"),  # Mooncake's transfer engine links it
