@@ -116,8 +116,8 @@ CHANGES = StateFormat(
 )
 IDENTITIES = StateFormat(
     "identities.json",
-    holds="fingerprints of weight files, and the identity in each engine's keys",
-    when_lost="the files are read again, and an engine needs a restart before its L3 can be attached",
+    holds="hashes of weight files, and the identity in each engine's keys",
+    when_lost="the files are read again, and an engine that has no pool needs a restart to get it",
 )
 GOOD_SETTINGS = StateFormat(
     "good-settings.json",

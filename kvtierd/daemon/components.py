@@ -94,13 +94,14 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             is_safeguard=True,
             cancel=parts.loads.cancel,
         ),
-        # No safeguard: a start gets its keys in ``IdentityController.prepare``, whether or not this step works.
+        # No safeguard: without this step, an engine whose identity is not done stays without the pool.
         Component(
             name="keys",
             step=parts.identity.run_round,
             topic=Topic.ENGINES,
             problems=parts.identity.problems,
             notes=lambda: parts.identity.notes,
+            cancel=parts.identity.cancel,
         ),
         # After the supervisor, so that no engine counts as started whose report was read before that.
         Component(

@@ -159,7 +159,9 @@ class Wiring:
         probes = EngineProbes(self._find_driver)
         self.proof = GenerationProof(probes, self._warn_of_embedding_with_pool)
         self.loads = LoadCheck(node, identities, self._report_wrong_blocks)
-        self.identity = IdentityController(node, identities, self.loads, self.starts.old_key_plan)
+        self.identity = IdentityController(
+            node, identities, self.loads, self._attach_l3, self.starts.old_key_plan
+        )
         self.engines = engines = EngineMonitor(node, pool, probes, lambda: self.healer.incidents.open)
         self.l3 = L3Control(node, pool, engines.scraper, identities, lambda unit: unit in replaced.runs)
         replaced: ReplacedWeights = ReplacedWeights(node, engines.scraper, self.l3)
@@ -612,6 +614,10 @@ class Wiring:
         # In this order: only a generated token shows that the weights have been loaded.
         why = await self.proof.check(spec, process)
         return why or self.loads.check_readiness(spec, process.instance, self.multi_host.other_parts(spec.id))
+
+    async def _attach_l3(self, unit_id: str, wait_seconds: float) -> None:
+        """Attaches the L3 of an engine that was started before its weights were hashed. Raises ``UnitError``."""
+        await self.l3.switch(unit_id, on=True, wait_seconds=wait_seconds, by="kvtierd")
 
     def _report_wrong_blocks(self, unit_id: str, load: UnprovenLoad, why: str) -> None:
         """Tells the healer that the engine's weights changed while they were loaded."""

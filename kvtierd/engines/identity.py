@@ -1,11 +1,9 @@
-"""Gives each engine the identity of its weights at its start, and keeps partners on the same one.
+"""Gives each engine the identity of its weights, and keeps partners on the same one.
 
-Partners are the parts of a multi-host engine, and the prefill and decode engines of one model. An engine reads its
-weights again while a partner runs with others. It is restarted if it would then get other keys.
+An engine reads its weights again while a partner runs with others. It is restarted if it would then get other keys.
 
-``WeightIds`` decide that. Each version of identities has its own, and two engines are compared in the newest version
-that both have. An engine with partners has them in version 1 too, which is all that kvtierd 0.3 knows. While a partner's
-node has that release, its keys are also of version 1.
+``WeightIds`` decide that, in two versions. Version 2 comes from samples, and is known at the start. Version 3 comes from
+all bytes, and may come later. While a partner's node has kvtierd 0.6, which knows only version 2, so do the keys.
 """
 
 from __future__ import annotations
@@ -15,32 +13,46 @@ from collections.abc import Callable, Iterator
 
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
-from kvtierd.cluster.peers.facts import OLD_KEYS, EngineKeys, key_notes
+from kvtierd.cluster.peers.facts import NO_IDENTITY, OLD_KEYS, UNNAMED_WEIGHTS, EngineKeys, key_notes
+from kvtierd.engines.identity_rules import complete_identity, list_ids_on_disk, mix_ids
+from kvtierd.engines.late_identity import AttachL3, LateIdentities, make_private_id
 from kvtierd.engines.load_check import LoadCheck
-from kvtierd.engines.parts import FRESH_SECONDS, POLL_SECONDS
-from kvtierd.node.restart_queue import Restart, RestartTarget
+from kvtierd.engines.partners import Partners
+from kvtierd.engines.parts import POLL_SECONDS
+from kvtierd.engines.start_weights import (
+    ReadWeights,
+    choose_delivery,
+    hash_if_due,
+    read_for_start,
+    sample_and_name,
+)
+from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
 from kvtierd.node.stores.identities import (
     VERSION,
+    Delivery,
     IdentityStore,
-    SampledWeights,
+    PendingHash,
     UnprovenLoad,
     WeightsIdentity,
+    fill_identity,
     format_identity_paths,
 )
+from kvtierd.plan.docker import with_image
 from kvtierd.plan.engines.identity import short_hash
+from kvtierd.plan.engines.pool_options import argv_without_pool
 from kvtierd.plan.model import KeyPlan, NodePlan, UnitSpec
-from kvtierd.plan.units import engine_id
 from kvtierd.units.unit_state import UnitState
 
-OTHER_VERSION = "another of its parts has the keys of kvtierd 0.3"
+SAMPLES = 2  # the version of identities that has only samples
+OTHER_VERSION = "another of its parts has the keys of kvtierd 0.6"
 PARTNER_DIFFERS = (
     "another of its parts, or a prefill or decode engine of its model, has started with other keys"
 )
 
 
 class IdentityController:
-    """Gives starting engines the identity of their weights, and restarts engines whose identity is out of date.
+    """Gives engines the identity of their weights, and restarts engines whose identity is out of date.
 
     ``prepare`` is called before each start, and ``run_round`` in each round of the daemon.
 
@@ -49,7 +61,6 @@ class IdentityController:
 
     Attributes:
         local_keys: The keys of this node's engines, for its heartbeats.
-        notes: Which engines share no blocks, and whose keys may clash.
     """
 
     def __init__(
@@ -57,150 +68,206 @@ class IdentityController:
         node: Node,
         identities: IdentityStore,
         loads: LoadCheck,
+        attach_l3: AttachL3,
         old_keys: Callable[[str], KeyPlan | None] = lambda _: None,
     ) -> None:
         self._old_keys = old_keys
         self.local_keys: tuple[EngineKeys, ...] = ()
-        self.notes: list[str] = []
+        self._key_notes: list[str] = []
         self._problems: list[str] = []
         self._identities = identities
         self._loads = loads
         self._node = node
+        self._partners = Partners(node)
+        self._late = LateIdentities(node, identities, self._partners, attach_l3)
         self._check_at_seconds = 0.0
-        # By unit and version, the id of its weights at the last read.
+        # By unit and version, the id of its weights if they were read after its last start.
         self._on_disk: dict[tuple[str, int], str] = {}
         self._restart_requests: dict[str, Restart] = {}  # by unit, the last one
         self._checks: dict[str, Job] = {}
 
+    @property
+    def notes(self) -> list[str]:
+        """Which engines have no pool yet, which share no blocks, and whose keys may clash."""
+        return [*(f"{unit} {wait}" for unit, wait in sorted(self._late.waits.items())), *self._key_notes]
+
     def problems(self) -> list[str]:
         """Returns a message for each pair of partners that run with different weights."""
         return list(self._problems)
+
+    def is_pending(self, unit_id: str) -> bool:
+        """Returns whether this running engine has no pool, or saves nothing, because its identity is not done."""
+        return unit_id in self._late.waits
+
+    def cancel(self) -> None:
+        self._late.cancel()
+        for job in self._checks.values():
+            job.cancel()
 
     async def prepare(self, spec: UnitSpec) -> UnitSpec:
         """Reads the engine's weights, stores their identity, and returns the specification with that filled in.
 
         First concludes the load check of the previous run, which raises ``UnitError`` if the weights keep changing. A
         unit without weights is then returned unchanged. For other units, also exchanges heartbeats with the partners
-        and begins the load check of the new run.
+        and begins the load check of the new run. An engine that can get the pool later does not wait for the hash.
         """
         key_plan = spec.kv_keys
         if key_plan is None or not key_plan.weights:
             await self._loads.finish_last_run(spec.id)
             return spec
-        supervisor = self._node.supervisor
-        reason = (
-            f"reads {format_identity_paths(key_plan)} before its start; if that does not end, check the mount"
+        node = self._node
+        driver = node.plugins.drivers.get(spec.plugin or "")
+        delivery = choose_delivery(spec, driver, spans_hosts=bool(node.spanned_nodes(spec)))
+        read = await self._read_before_start(
+            spec, key_plan, must_hash=delivery == "start" or key_plan.needs_pool
         )
-        supervisor.set_problem(spec.id, "prepare", reason)
-        try:
-            await self._loads.finish_last_run(spec.id)
-            sampled = await self._sample_weights(spec, key_plan)
-        finally:
-            supervisor.set_problem(spec.id, "prepare", None)
-        self._on_disk |= {(spec.id, version): sampled[version].weights for version in sampled}
-        await self._refresh_partner_keys(spec)
-        version = self._version_for_start(spec)
-        started = WeightsIdentity(
-            weights=sampled[1].weights,
-            shared=self._shared_id(spec, 1),
-            weights_v2=sampled[2].weights,
-            shared_v2=self._shared_id(spec, 2),
-            version=version,
-            problem=sampled[version].problem,
-            by_name=sampled[version].by_name,
-        )
-        # Before ``record_start_and_fill``, which saves both records at once.
-        self._begin_load_check(spec, key_plan, sampled[VERSION], self._shared_id(spec, version))
-        return self._identities.record_start_and_fill(spec, key_plan, started, sampled[version].options)
+        self._on_disk |= {(spec.id, SAMPLES): read.sampled.weights, (spec.id, VERSION): read.whole_id}
+        await self._partners.refresh_keys(spec)
+        started = self._identify_start(spec, key_plan, read, delivery)
+        # Before ``begin``, which saves both records at once.
+        self._begin_load_check(spec, key_plan, read, started)
+        self._late.begin(spec, started)
+        del self._on_disk[spec.id, VERSION]  # the record has it, also if the hash comes later
+
+        argv = with_image(spec.argv, read.image) if read.image else spec.argv  # the tag could still move
+        if started.delivery == "attach":
+            argv = argv_without_pool(argv, driver)
+        changed = spec.model_copy(update={"argv": argv, "planned_digest": spec.digest})
+        # A guard replaces the provisional identity, so that the model's link is the same whenever the hash comes.
+        is_final = started.delivery == "start" or started.version == SAMPLES
+        return fill_identity(changed, key_plan, started.in_keys if is_final else started.provisional)
 
     def run_round(self, plan: NodePlan) -> None:
-        """Updates ``local_keys``, ``notes`` and the problems, and starts due checks of weights in the background.
+        """Gives the pool to engines whose identity is done, updates ``local_keys``, and starts due checks of weights.
 
-        A check queues the restart of an engine whose keys no longer fit its partners'.
+        A check runs in the background, and queues the restart of an engine whose keys no longer fit its partners'.
         """
         engines = [unit for unit in plan.units if unit.kind == "engine"]
         previous_keys = self.local_keys
-        self.local_keys = tuple(self._keys_of(spec) for spec in engines)
+        # First, since an engine's identity may wait for a partner on this node.
+        self.local_keys = self._partners.local_keys = tuple(self._keys_of(spec) for spec in engines)
+        self._late.run_round(engines)
         if previous_keys == self.local_keys and monotonic_seconds() < self._check_at_seconds:
             return
         self._check_at_seconds = monotonic_seconds() + POLL_SECONDS
-        self.notes = key_notes(self._keys_in_cluster())
+        self._key_notes = key_notes(self._partners.keys_in_cluster())
         self._problems = sorted(
             {problem for spec in engines for problem in self._describe_weight_mismatches(spec)}
         )
-        for spec, keys in zip(engines, self.local_keys, strict=True):
-            # An engine with old keys is read once, to tell later whether its weights have been replaced.
-            needs_first_read = keys.running == OLD_KEYS and spec.id not in self._checks
-            if spec.kv_keys and (
-                needs_first_read
-                or self._differing_versions(spec)
-                or self._has_newer_version_than_a_part(spec)
-            ):
+        for spec in engines:
+            if spec.kv_keys and (self._differing_versions(spec) or self._has_newer_version_than_a_part(spec)):
                 job = self._checks.setdefault(spec.id, Job(f"keys of {spec.id}"))
                 job.start(self._recheck_weights, spec, self._old_keys(spec.id) or spec.kv_keys)
 
-    async def _sample_weights(self, spec: UnitSpec, key_plan: KeyPlan) -> dict[int, SampledWeights]:
-        """Reads the engine's weights and returns them by identity version.
+    # -- a start
 
-        Version 1 is read only if there are partners; otherwise its entry has no id.
-        """
-        newest = await self._identities.sample(key_plan, spec.user)
-        first = SampledWeights(problem=newest.problem)
-        if newest.weights and self._partner_units(spec):
-            first = await self._identities.sample(key_plan, spec.user, 1)
-        return {1: first, 2: newest}
+    async def _read_before_start(self, spec: UnitSpec, key_plan: KeyPlan, *, must_hash: bool) -> ReadWeights:
+        """Ends the work for the last run and reads the weights, with the progress as the unit's problem meanwhile."""
+        supervisor = self._node.supervisor
+        paths = format_identity_paths(key_plan)
+
+        def report_progress(progress: str) -> None:
+            supervisor.set_problem(spec.id, "prepare", f"hashes {paths} before its start: {progress}")
+
+        self._on_disk[spec.id, VERSION] = ""  # partners must not take the last run's hash for this one's
+        supervisor.set_problem(
+            spec.id, "prepare", f"reads {paths} before its start; if that does not end, check the mount"
+        )
+        try:
+            await self._late.end_last_run(spec.id)
+            await self._loads.finish_last_run(spec.id)
+            return await read_for_start(
+                self._identities, spec, key_plan, must_hash=must_hash, report=report_progress
+            )
+        finally:
+            supervisor.set_problem(spec.id, "prepare", None)
+
+    def _identify_start(
+        self, spec: UnitSpec, key_plan: KeyPlan, read: ReadWeights, delivery: Delivery
+    ) -> WeightsIdentity:
+        """Returns the identity of a start now. It lacks ``in_keys`` if ``LateIdentities`` is to complete it."""
+        sampled = read.sampled
+        started = WeightsIdentity(weights_v2=sampled.weights, shared_v2=self._shared_id(spec, SAMPLES))
+        own_samples = sampled.weights or make_private_id()
+        if self._needs_version_2(spec):
+            started.version = SAMPLES
+            started.in_keys = short_hash(own_samples, started.shared_v2, sampled.options_v2)
+            started.delivery = "guard" if delivery == "guard" else "start"
+            started.problem = sampled.problem
+            started.by_name = (
+                not key_plan.stated and not set(key_plan.weights) <= sampled.sources.files.keys()
+            )
+            return started
+        started.version = VERSION
+        started.provisional = short_hash(own_samples, started.shared_v2, sampled.options, read.engine)
+        started.weights_v3 = UNNAMED_WEIGHTS if read.problem else read.whole_id
+        started.problem = read.problem
+        if not started.weights_v3:
+            started.pending = PendingHash(keys=key_plan, user=spec.user, sources=sampled.sources)
+        if started.pending or delivery == "guard":
+            started.delivery = delivery
+            return started
+        return complete_identity(started, self._late.collect_reports(spec), make_private_id())
+
+    def _needs_version_2(self, spec: UnitSpec) -> bool:
+        """Returns whether a start now must get the keys of kvtierd 0.6, for the sake of a partner."""
+        # However old the report is: a partner's daemon may be down while its engine runs.
+        partners = self._partners.keys_of(spec, math.inf)
+        has_older_node = any(_is_of_older_node(keys) for _, keys in partners)
+        # Prefill and decode engines restart one by one, so following each other would keep them at version 2 for ever.
+        joins_older_part = any(keys.runs_with_version_2 for _, keys in self._partners.keys_of_parts(spec))
+        return has_older_node or joins_older_part
 
     def _begin_load_check(
-        self, spec: UnitSpec, key_plan: KeyPlan, sampled: SampledWeights, running_id: str
+        self, spec: UnitSpec, key_plan: KeyPlan, read: ReadWeights, started: WeightsIdentity
     ) -> None:
         """Registers the sampled files with ``LoadCheck``, which proves that they do not change during the start.
 
         Does nothing if no files were sampled.
         """
-        if not sampled.files:
+        if not read.sampled.files:
             return
+        may_share_keys = started.pending is None and started.weights_v3 != UNNAMED_WEIGHTS
+        stores_itself = spec.uses_pool and not spec.awaits_pool and may_share_keys
         # Partners store what this engine computes, and a part also computes for the clients of other parts.
-        stores_itself = spec.uses_pool and not spec.awaits_pool
-        partners_store = self._node.settings.has_pool and bool(self._partner_units(spec))
+        partners_store = self._node.settings.has_pool and bool(self._partners.units_of(spec))
         load = UnprovenLoad(
             keys=key_plan,
             user=spec.user,
-            files=sampled.files,
+            files=read.sampled.files,
+            hashed=read.hashed,
             uses_pool=stores_itself or partners_store,
             plugin=spec.plugin or "",
-            running_id=running_id,
+            running_id=started.shared_v2,
         )
-        url = spec.talk.base_url if spec.talk and not self._spanned_nodes(spec) else None
+        url = spec.talk.base_url if spec.talk and not self._node.spanned_nodes(spec) else None
         self._loads.begin(spec.id, load, url)
 
-    async def _refresh_partner_keys(self, spec: UnitSpec) -> None:
-        """Sends heartbeats to the partners' nodes and waits for the answers, which bring their current keys.
-
-        So no decision rests on an old report.
-        """
-        partner_nodes = {name for name, _ in self._partner_units(spec)}
-        if partner_nodes and self._node.membership.is_clustered:
-            await self._node.membership.network.send_heartbeats(partner_nodes)
+    # -- partners that differ
 
     async def _recheck_weights(self, spec: UnitSpec, key_plan: KeyPlan) -> None:
-        """Reads the engine's weights again, exchanges heartbeats with its partners, and queues ``_needed_restart``.
+        """Reads the engine's weights again, exchanges heartbeats with its partners, and queues a needed restart.
 
         Queues nothing if the weights are unreadable, the engine has restarted meanwhile, or this run was asked before.
         """
         node = self._node
         instance = node.supervisor.instance(spec.id)
-        sampled = await self._sample_weights(spec, key_plan)
+        read = await sample_and_name(self._identities, spec, key_plan)
+        # A restart that the samples call for does not wait for the hash.
+        needs_hash = self._differing_versions(spec) == {VERSION}
+        await hash_if_due(self._identities, read, spec.user, may_wait=needs_hash, report=lambda _: None)
         # Reading can take minutes. If the engine has restarted meanwhile, prepare() has stored the id for the
         # new run, and this older result must not replace it.
         if node.supervisor.instance(spec.id) != instance:
             return
-        if not sampled[VERSION].weights:
+        if not read.sampled.weights:
             return  # weights that cannot be read prove no change
-        previous_id = self._on_disk.get((spec.id, VERSION), "")
-        weights_changed = bool(previous_id) and previous_id != sampled[VERSION].weights
-        self._on_disk |= {(spec.id, version): sampled[version].weights for version in sampled}
+        self._on_disk[spec.id, SAMPLES] = read.sampled.weights
+        have_samples_changed = read.sampled.weights != self._keys_of(spec).loaded_v2
+        if read.whole_id or have_samples_changed:
+            self._on_disk[spec.id, VERSION] = read.whole_id
 
-        await self._refresh_partner_keys(spec)
+        await self._partners.refresh_keys(spec)
         # The engine may also have restarted during the heartbeats. A request would then hit the new run,
         # for a change that was seen in the old one.
         if node.supervisor.instance(spec.id) != instance:
@@ -208,8 +275,9 @@ class IdentityController:
         # Checks go on while a request waits in the queue, but each run is asked to restart only once.
         if self._has_asked_for_restart(spec.id, instance):
             return
-        restart = self._needed_restart(spec, weights_changed=weights_changed)
-        if restart is not None:
+        if reason := self._why_restart(spec):
+            # It may store KV under the keys of other weights, so no constraint defers this restart.
+            restart = Restart(spec.id, "recovery", reason, drain=False, urgent=True, ignores_halt=True)
             self._restart_requests[spec.id] = node.queue_restart(restart)
 
     def _has_asked_for_restart(self, unit: str, instance: str | None) -> bool:
@@ -222,66 +290,43 @@ class IdentityController:
             return False
         return request.before.instance == instance
 
-    def _needed_restart(self, spec: UnitSpec, *, weights_changed: bool) -> Restart | None:
-        """Returns the restart that gives the engine the right keys, or ``None`` if it needs none.
-
-        A restart is needed if a partner has other keys and this engine's would change, or if another part has version
-        1. The restart is urgent, unless a single-host engine only has an earlier release's keys for unchanged weights.
-        """
+    def _why_restart(self, spec: UnitSpec) -> str | None:
+        """Returns why the engine needs a restart to get the right keys, or ``None``."""
         keys = self._keys_of(spec)
         # Of partners that differ, only those restart that would get another id by it.
-        if any(
-            keys.weight_ids(v).running != self._shared_id(spec, v) for v in self._differing_versions(spec)
-        ):
-            reason = PARTNER_DIFFERS
-        elif self._has_newer_version_than_a_part(spec):
-            reason = OTHER_VERSION
-        else:
-            return None
-        only_upgraded = keys.running == OLD_KEYS and not weights_changed
-        if only_upgraded and not self._spanned_nodes(spec):
-            # No KV is wrong meanwhile, so it can wait for its turn and finish its requests.
-            return Restart(spec.id, "recovery", reason, cause="keys", target=RestartTarget.RUNNING)
-        # It may store KV under the keys of other weights, so no constraint defers this restart.
-        return Restart(spec.id, "recovery", reason, drain=False, urgent=True, ignores_halt=True)
-
-    def _version_for_start(self, spec: UnitSpec) -> int:
-        """Returns the identity version for a start now: 1 if a partner needs that, else the newest."""
-        # However old the report is: a partner's daemon may be down while its engine runs.
-        versions = {partner.version for _, partner in self._partner_keys(spec, math.inf)}
-        has_older_node = "" in versions
-        # Prefill and decode engines restart one by one, so following each other would keep them at version 1 for ever.
-        joins_older_part = "1" in versions and bool(self._spanned_nodes(spec))
-        return 1 if has_older_node or joins_older_part else VERSION
+        for version in self._differing_versions(spec):
+            if self._shared_id(spec, version) not in {"", keys.weight_ids(version).running}:
+                return PARTNER_DIFFERS
+        return OTHER_VERSION if self._has_newer_version_than_a_part(spec) else None
 
     def _has_newer_version_than_a_part(self, spec: UnitSpec) -> bool:
-        """Returns whether this part has started with keys of version 2, not knowing of a part with version 1."""
+        """Returns whether this part has started with keys of version 3, not knowing of a part with version 2."""
         keys = self._keys_of(spec)
-        if not keys.running_v2 or keys.version == "1":
+        if not keys.running_v2 or keys.version != str(VERSION):
             return False
         return any(
-            name in self._spanned_nodes(spec) and partner.unit == spec.id and partner.runs_with_version_1
-            for name, partner in self._partner_keys(spec)
+            name in self._node.spanned_nodes(spec) and partner.unit == spec.id and partner.runs_with_version_2
+            for name, partner in self._partners.keys_of(spec)
         )
 
     def _differing_versions(self, spec: UnitSpec) -> set[int]:
         """Returns the identity versions in which a partner runs with another id. Partners without an id do not count."""
         keys = self._keys_of(spec)
-        versions = set()
-        for _, partner in self._partner_keys(spec):
-            version = keys.common_version(partner)
-            running_id = keys.weight_ids(version).running
-            if running_id and partner.weight_ids(version).running not in {"", OLD_KEYS, running_id}:
-                versions.add(version)
-        return versions
+        return {
+            version
+            for _, partner in self._partners.keys_of(spec)
+            for version in (SAMPLES, VERSION)
+            if _are_different(keys.weight_ids(version).running, partner.weight_ids(version).running)
+        }
 
     def _describe_weight_mismatches(self, spec: UnitSpec) -> Iterator[str]:
         """Yields a message for each partner that has loaded other weights than this engine."""
         keys = self._keys_of(spec)
-        for name, partner in self._partner_keys(spec):
-            version = keys.common_version(partner)
-            loaded_ids = {keys.weight_ids(version).loaded, partner.weight_ids(version).loaded} - {""}
-            if len(loaded_ids) > 1:
+        for name, partner in self._partners.keys_of(spec):
+            if any(
+                _are_different(keys.weight_ids(version).loaded, partner.weight_ids(version).loaded)
+                for version in (SAMPLES, VERSION)
+            ):
                 both = " and ".join(sorted([f"{spec.id} on {self._node.name}", f"{partner.unit} on {name}"]))
                 yield (
                     f"{both} work together but have loaded different weights, so their answers may be wrong;"
@@ -290,79 +335,50 @@ class IdentityController:
                 )
 
     def _shared_id(self, spec: UnitSpec, version: int) -> str:
-        """Returns the id of the weights that would compute the engine's KV if it started now.
+        """Returns the id of the weights that would compute the engine's KV if it started now; "" if that is unknown.
 
         If its partners have unequal copies, that mixture gets an id of its own.
         """
-        local_id = self._on_disk[spec.id, version]
-        if not local_id:
-            return ""
-        ids = {partner.weight_ids(version).on_disk for _, partner in self._partner_keys(spec)} - {""}
-        ids.add(local_id)
-        return short_hash(sorted(ids)) if len(ids) > 1 else local_id
+        own_id = self._on_disk.get((spec.id, version), "")
+        return mix_ids(list_ids_on_disk(own_id, self._partners.keys_of(spec), version))
 
     def _keys_of(self, planned: UnitSpec) -> EngineKeys:
         """Returns the ids of a local engine's weights (on disk, loaded and in its keys), as heartbeats report them."""
         view = self._node.view(planned.id)
         spec = self._node.supervisor.running_spec(planned)
-        stopped = EngineKeys(spec.id, version=str(VERSION))
+        has_identity = planned.kv_keys is not None and bool(planned.kv_keys.weights)
+        stopped = EngineKeys(spec.id, version=str(VERSION), loaded_v3="" if has_identity else NO_IDENTITY)
         if planned.kv_keys is None or view is None or view.state in {UnitState.STOPPED, UnitState.FAILED}:
             return stopped
         at_start = self._identities.identity_at_start(spec)
         between_runs = stopped._replace(
-            on_disk=self._on_disk.get((spec.id, 1), at_start.weights),
-            on_disk_v2=self._on_disk.get((spec.id, 2), at_start.weights_v2),
+            on_disk_v2=self._on_disk.get((spec.id, SAMPLES), at_start.weights_v2),
+            on_disk_v3=self._on_disk.get((spec.id, VERSION), at_start.weights_v3),
         )
         if view.pid is None or view.state is UnitState.STOPPING:
             # Partners that restart at the same time need each other's weights to arrive at the same id.
             return between_runs
-        if not planned.kv_keys.weights:
+        if not has_identity:
             return stopped._replace(unchecked=spec.plugin or "", stated=planned.kv_keys.stated)
+        is_older = bool(at_start.in_keys) and at_start.version != VERSION
         return between_runs._replace(
-            version=str(at_start.version if at_start.in_keys else VERSION),
-            running=at_start.shared if spec.kv_keys else OLD_KEYS,
+            version=str(at_start.version if is_older else VERSION),
+            running="" if spec.kv_keys else OLD_KEYS,
             running_v2=at_start.shared_v2,
-            loaded=at_start.weights,
             loaded_v2=at_start.weights_v2,
+            running_v3=at_start.shared_v3,
+            # Nobody waits for the hash of a run that is to have none.
+            loaded_v3=at_start.weights_v3 if at_start.version == VERSION else NO_IDENTITY,
             unchecked=at_start.in_keys if at_start.by_name else "",
             problem=at_start.problem,
         )
 
-    def _keys_in_cluster(self, max_age_seconds: float = FRESH_SECONDS) -> list[tuple[str, EngineKeys]]:
-        """Returns (node, keys) for each engine of this node and of the peers that were heard from lately."""
-        engines = [(self._node.name, keys) for keys in self.local_keys]
-        for name, facts in self._node.membership.peer_facts(max_age_seconds).items():
-            if facts.engine_keys:
-                engines += [(name, keys) for keys in facts.engine_keys]
-            else:  # an earlier release reports engines, but no keys
-                engines += [(name, EngineKeys(engine.unit, running=OLD_KEYS)) for engine in facts.engines]
-        return engines
 
-    def _spanned_nodes(self, spec: UnitSpec) -> tuple[str, ...]:
-        """Returns the nodes of a multi-host engine; empty for any other engine."""
-        return self._node.spanned_nodes(spec)
+def _are_different(own_id: str, other_id: str) -> bool:
+    """Returns whether both ids are known, and differ."""
+    return bool(own_id and other_id) and own_id != other_id
 
-    def _partner_units(self, spec: UnitSpec) -> set[tuple[str, str]]:
-        """Returns (node, unit) for the engine's other parts, and for its model's other prefill and decode engines."""
-        partners = {(name, spec.id) for name in self._spanned_nodes(spec)}
-        settings = self._node.settings
-        all_nodes = [peer.name for peer in settings.cluster.nodes] or [self._node.name]
-        prefill_and_decode = [engine for engine in self._node.engine_settings() if engine.role != "both"]
-        models = {engine.name: (engine.plugin, engine.model) for engine in prefill_and_decode}
-        for engine in prefill_and_decode:
-            if models[engine.name] == models.get(spec.name):
-                partners |= {(name, engine_id(engine.name)) for name in engine.nodes or all_nodes}
-        return partners - {(self._node.name, spec.id)}
 
-    def _partner_keys(
-        self, spec: UnitSpec, max_age_seconds: float = FRESH_SECONDS
-    ) -> list[tuple[str, EngineKeys]]:
-        """Returns (node, keys) for each partner whose report is recent enough."""
-        units = self._partner_units(spec)
-        if not units:
-            return []
-        return [
-            (name, keys)
-            for name, keys in self._keys_in_cluster(max_age_seconds)
-            if (name, keys.unit) in units
-        ]
+def _is_of_older_node(keys: EngineKeys) -> bool:
+    """Returns whether kvtierd 0.6 has reported these keys. A later one has ``loaded_v3`` wherever it says version 2."""
+    return keys.version != str(VERSION) and not keys.loaded_v3

@@ -4,6 +4,8 @@ Its files are sampled before its start, again while it loads, and a last time on
 If they have changed, it may have loaded the new ones or some of each, so it is restarted. If a client could reach it by
 then, it may also have stored wrong blocks, which is reported once it has ended and can store no more.
 
+A file that was touched is also hashed again, if the keys have its hash.
+
 The first samples are stored, so a later daemon completes the proof.
 """
 
@@ -17,9 +19,10 @@ from pathlib import PurePosixPath
 from urllib.parse import urlsplit
 
 from kvtierd.base.clock import monotonic_seconds
-from kvtierd.base.tasks import Job
+from kvtierd.base.tasks import Job, suppress_and_log
 from kvtierd.engines.part_runs import PartRunsByNode
-from kvtierd.errors import UnitError
+from kvtierd.errors import HostError, UnitError
+from kvtierd.host.weight_readers import WeightFiles, list_hashes
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
 from kvtierd.node.stores.identities import Fingerprints, IdentityStore, UnprovenLoad, format_identity_paths
@@ -207,7 +210,23 @@ class LoadCheck:
         load = self._identities.unproven_loads[unit]
         sampled = await self._identities.sample(load.keys, load.user)
         self._starts[unit].read_at_seconds = monotonic_seconds() + LOADING_SECONDS
-        return _first_difference(load.files, sampled.files) if sampled.weights else None
+        if not sampled.weights:
+            return None
+        return _first_difference(load.files, sampled.files) or await self._compare_hashes(
+            load, sampled.sources.files
+        )
+
+    async def _compare_hashes(self, load: UnprovenLoad, now: WeightFiles) -> str | None:
+        """Returns a hashed file that has changed between its samples; "" if none has, or ``None`` if that is unknown."""
+        now = {path: now[path] for path in load.hashed if path in now}
+        # A write counts even if it was undone, since the engine may have read the file in between.
+        if written := _first_written_file(load.hashed, now):
+            return written
+        changed = None
+        with suppress_and_log(f"hash {format_identity_paths(load.keys)} again", HostError):
+            hashed = await self._identities.hasher.add_hashes(now, load.user)
+            changed = _first_difference(list_hashes(load.hashed), list_hashes(hashed))
+        return changed  # noqa: RET504 - the block may end early
 
     def _end_check(self, unit: str) -> None:
         """Stops watching the unit's start, and removes its unproven load from the stored state."""
@@ -230,6 +249,16 @@ def _first_difference(before: Fingerprints, now: Fingerprints) -> str:
         if differing:
             name, _ = min(differing)
             return str(PurePosixPath(path, name))
+    return ""
+
+
+def _first_written_file(before: WeightFiles, now: WeightFiles) -> str:
+    """Returns the path of the first file that is where it was, but has another time of modification; or ""."""
+    for path, files in now.items():
+        for name, file in files.items():
+            earlier = before[path].get(name, file)
+            if earlier.real_path == file.real_path and earlier.modified_ns != file.modified_ns:
+                return str(PurePosixPath(path, name))
     return ""
 
 

@@ -1,10 +1,10 @@
 """A program that fingerprints a model's files from samples.
 
-It reads one JSON list from stdin: the models' paths, earlier fingerprints by stamp, ``[uid, gid, *groups]`` of the
-user to read as (empty for the current one), and the version of the identity. For each file it prints a JSON line: path,
-name, stamp and fingerprint.
+It reads one JSON list from stdin: the models' paths, earlier fingerprints by stamp, and ``[uid, gid, *groups]`` of the
+user to read as (empty for the current one). For each file it prints a JSON line: path, name, stamp, fingerprint, and the
+file's real path, size and time of modification.
 
-Fingerprints go into the keys of KV blocks, and hosts compare them. Another sampling or choice of files needs a new version.
+Hosts compare fingerprints. Another sampling or choice of files needs a new version of identities.
 """
 
 from __future__ import annotations
@@ -35,9 +35,6 @@ _UNLOADED_DIRECTORY = re.compile(r"checkpoint-\d+|global_step\d+|original|runs|w
 _GGUF_PART = re.compile(r"(.*)-(\d{5})-of-(\d{5})\.gguf")
 _AUTO_MAP = re.compile(r'"auto_map"\s*:\s*\{([^}]*)')  # at any depth, such as in vision_config
 _IMPORT = re.compile(r"^[ \t]*(?:from +\S+ +)?import +(?:\([^)]*\)|.*)", re.MULTILINE)
-_VERSION_1_FILE = re.compile(
-    r".*\.(safetensors|bin|pth?|gguf|py|index\.json)|(?!generation|tokenizer).*config\.json|(quant|params).*\.json"
-)
 
 
 def model_files(path: Path) -> dict[str, Path]:
@@ -130,17 +127,6 @@ def _is_large(file: Path) -> bool:
     return file.is_file() and file.stat().st_size >= LARGE_BYTES
 
 
-def version_1_files(path: Path) -> dict[str, Path]:
-    """Returns the model's files that kvtierd 0.3 counts, by name.
-
-    This must not change: partners on such a node compute the same.
-    """
-    if not path.is_dir():
-        return {".": path} if path.is_file() else {}
-    files = [f for f in (*path.iterdir(), *path.glob("[!.]*/*.safetensors")) if not f.name.startswith(".")]
-    return {str(f.relative_to(path)): f for f in files if _VERSION_1_FILE.fullmatch(f.name) or _is_large(f)}
-
-
 def fingerprint(file: int, size_bytes: int) -> str:
     """Returns a hash of the start, middle and end of every tensor of a safetensors file, or of 1,024 places in another."""
     os.posix_fadvise(file, 0, 0, os.POSIX_FADV_RANDOM)  # read-ahead would fetch much of the file
@@ -181,11 +167,17 @@ def stamp_and_fingerprint(path: Path, fingerprints_by_stamp: dict[str, str]) -> 
     return stamp, digest
 
 
+def describe_file(path: Path, fingerprints_by_stamp: dict[str, str]) -> tuple[str, str, str, int, int]:
+    """Returns a file's stamp, fingerprint, real path, size in bytes and time of modification in nanoseconds."""
+    # If a link is switched between these steps, the stamp does not fit the real path, and no hash is made of it.
+    stamp, digest = stamp_and_fingerprint(path, fingerprints_by_stamp)
+    status = path.stat()
+    return stamp, digest, str(path.resolve()), status.st_size, status.st_mtime_ns
+
+
 def main() -> None:
     """Reads the request from stdin, becomes its user, and prints a JSON line for each of the models' files."""
     paths, fingerprints_by_stamp, ids, *version = json.load(sys.stdin)
-    # A daemon of 0.3 names no version, and runs this program between an upgrade and its own restart.
-    files_of = model_files if version == [2] else version_1_files
     # The user changes only after the imports, so that the engine's user needs no access to kvtierd's code.
     if ids:
         uid, gid, *groups = ids
@@ -194,12 +186,12 @@ def main() -> None:
         os.setresuid(uid, uid, uid)  # last, because it gives up the right to change groups
     with ThreadPoolExecutor(16) as readers:  # parallel reads hide the latency of a network file system
         for path in paths:
-            files = files_of(Path(path))
-            results = readers.map(
-                lambda file: stamp_and_fingerprint(file, fingerprints_by_stamp), files.values()
-            )
-            for name, (stamp, digest) in zip(files, results, strict=True):
-                print(json.dumps([path, name, stamp, digest]), flush=True)
+            files = model_files(Path(path))
+            results = readers.map(lambda file: describe_file(file, fingerprints_by_stamp), files.values())
+            for name, description in zip(files, results, strict=True):
+                line = [path, name, *description]
+                # A daemon of 0.6 names a version, and runs this program between an upgrade and its own restart.
+                print(json.dumps(line[:4] if version else line), flush=True)
 
 
 if __name__ == "__main__":

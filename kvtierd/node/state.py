@@ -17,7 +17,7 @@ from kvtierd.node.access import HostAccess
 from kvtierd.node.host_setup import HugepageState
 from kvtierd.node.restart_queue import Restart, RestartQueue
 from kvtierd.node.stores.applied_settings import AppliedSettings
-from kvtierd.node.stores.detached_engines import WEIGHTS_GUARD, DetachedEngines
+from kvtierd.node.stores.detached_engines import WEIGHTS_GUARD, WEIGHTS_HASH, DetachedEngines
 from kvtierd.node.stores.guard_reports import GuardReports
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.engines.pool_wait import spanned_nodes
@@ -280,6 +280,8 @@ class Node:
         by = self.detached.detached_by(view.id)
         if by == WEIGHTS_GUARD:
             return "without L3: its weights were replaced"
+        if by == WEIGHTS_HASH:
+            return "without L3 until its weights are hashed"
         return f"without L3: detached by {by}; kvtierctl l3 attach {unit_name(view.id)}"
 
     def resolve_unit_id(self, name: str) -> str:

@@ -12,6 +12,7 @@ from kvtierd.drivers import BoundedDriver
 from kvtierd.plain.commands import PlainCommand, PlainNode, make_plain_command
 from kvtierd.plain.emulation import list_shared_directories, make_install_info
 from kvtierd.plain.guide import GUIDE_PLUGIN, compare_with_guide
+from kvtierd.plain.identity import make_identity_file
 from kvtierd.plain.memory import make_memory_script
 from kvtierd.plain.readme import format_readme, list_notes
 from kvtierd.plain.scripts import make_start_script
@@ -58,6 +59,7 @@ def make_contents(
     for command in commands:
         files += make_start_script(command, node, redactor)
     files += _select_planned_files(commands, node)
+    files += [make_identity_file(unit, node.directory) for unit in units if unit.pool_guard]
     if any(unit.kind == "pool" for unit in units):
         files.append(FileSpec(path=node.toolchain.run_pool_script, content=holder_program))
     if emulation := node.toolchain.emulation:

@@ -1,4 +1,4 @@
-"""Keeps the keys of different engines apart without a daemon that samples their weights at each start.
+"""Keeps the keys of different engines apart without a daemon that hashes their weights at each start.
 
 A script gets a *fixed identity*, made from the paths and options in the settings. It does not change with the files.
 """
@@ -9,18 +9,26 @@ import re
 from pathlib import PurePosixPath
 from typing import Final
 
-from kvtierd.plan.engines.identity import short_hash
-from kvtierd.plan.model import KeyPlan, NodePlan
+from kvtierd.plan.engines.identity import format_identity_file, short_hash
+from kvtierd.plan.model import IDENTITY_FILE_NAME, FileSpec, KeyPlan, NodePlan, UnitSpec
 from kvtierd.plan.units import engine_id
 from kvtierd.settings import EngineSettings, Settings
 
 _IDENTITY: Final = r"fixed-[0-9a-f]{24}"
+_FIELDS_OF_THE_HOST: Final = {"link", "hub_cache", "version_package", "version_image"}
 
 
 def make_fixed_identity(keys: KeyPlan | None) -> str:
-    """Returns ``fixed-HASH`` from the plan's paths and options, without its link and version 1. Reads no file."""
-    inputs = keys.model_dump(exclude={"link", "version_1"}) if keys else None
+    """Returns ``fixed-HASH`` from the plan's paths, options and version. Reads no file."""
+    inputs = keys.model_dump(exclude=_FIELDS_OF_THE_HOST) if keys else None
     return f"fixed-{short_hash(inputs)}"
+
+
+def make_identity_file(unit: UnitSpec, directory: str) -> FileSpec:
+    """Returns the file from which the engine's guard takes the fixed identity."""
+    identity = make_fixed_identity(unit.kv_keys)
+    path = f"{directory}/engines/{unit.name}/{IDENTITY_FILE_NAME}"
+    return FileSpec(path=path, content=format_identity_file(identity, identity), user=unit.user)
 
 
 def may_have_namesake(engine: EngineSettings, settings: Settings, plan: NodePlan) -> bool:

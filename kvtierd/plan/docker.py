@@ -355,6 +355,23 @@ def with_passed_variable(argv: tuple[str, ...], name: str) -> tuple[str, ...]:
     return (*argv[:after_run], "-e", name, *argv[after_run:])
 
 
+def image_of(argv: Sequence[str]) -> str:
+    """Returns the image in a unit's command; "" if the unit runs in no container."""
+    return argv[_image_index(argv)] if container_of(argv) else ""
+
+
+def with_image(argv: tuple[str, ...], image: str) -> tuple[str, ...]:
+    """Returns the command of a unit in a container with another image."""
+    at = _image_index(argv)
+    return (*argv[:at], image, *argv[at + 1 :])
+
+
+def _image_index(argv: Sequence[str]) -> int:
+    # ``docker_argv`` writes: WRAPPER OPTION... -- run OPTION... -- IMAGE COMMAND...
+    run_at = argv.index("--", argv.index(_WRAPPER)) + 1
+    return argv.index("--", run_at) + 1
+
+
 def container_of(argv: Sequence[str]) -> tuple[str, str] | None:
     """Returns (container name, docker program) from a unit's command, or ``None`` if it runs in no container."""
     options = wrapper_options(argv)

@@ -191,15 +191,18 @@ class EngineContext(Record):
 class KvInputs(Record):
     """What an engine's KV depends on besides the tokens, as far as its own keys lack it.
 
-    ``weights`` are the model and its adapters, as the engine is given them. Absolute paths are sampled, and anything else
-    counts as a name; leave it empty if the engine's own keys name its weights. ``options`` are those that change KV, as JSON
-    values, without what differs between hosts or copies.
+    ``weights`` are the model and its adapters, as the engine is given them. Absolute paths are hashed, and anything else
+    counts as a name on Hugging Face's hub; leave it empty if the engine's own keys name its weights. ``options`` are those
+    that change KV, as JSON values, without what differs between hosts or copies. kvtierd adds the engine's version.
 
     Attributes:
         long_rope_options: Options that count unless the model's config.json shows that it has no LongRoPE.
         option_file: The absolute path of a YAML file with further options. It is read at each start.
         file_options: The names of the options that count in that file. NAME.KEY is one key of a table.
-        version_1: ``weights`` and ``options`` as the driver gave them to kvtierd 0.3, for partners on such a node.
+        revision: The model's branch, tag or commit, if it is on the hub.
+        needs_pool: The engine cannot serve while its guard keeps the pool closed, so its start waits for the hash.
+        version_1: Has no effect.
+        version_2_options: ``options`` as the driver gave them to kvtierd 0.6, for partners on such a node.
             ``None``: they are the same.
     """
 
@@ -208,7 +211,10 @@ class KvInputs(Record):
     long_rope_options: dict[str, Any] = Field(default_factory=dict)
     option_file: str = ""
     file_options: tuple[str, ...] = ()
+    revision: str = ""
+    needs_pool: bool = False
     version_1: tuple[tuple[str, ...], dict[str, Any]] | None = None
+    version_2_options: dict[str, Any] | None = None
 
 
 class EngineLaunch(Record):

@@ -247,12 +247,22 @@ class KeyPlan(Record):
     stated: str = ""  # [[engine]] weights_id
     options: str = ""  # a hash
     link: tuple[str, str] | None = None  # a symlink to make, and its target
-    # The next three are those of ``KvInputs``, with the path of this host.
+    # The next five are those of ``KvInputs``, with the path of this host.
     long_rope_options: dict[str, str] = Field(default_factory=dict, exclude_if=lambda value: not value)
     option_file: str = Field(default="", exclude_if=lambda value: not value)
     file_options: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
-    # ``weights`` and ``options`` for an identity of version 1, where they differ.
-    version_1: tuple[tuple[str, ...], str] | None = Field(default=None, exclude_if=lambda value: not value)
+    revision: str = Field(default="", exclude_if=lambda value: not value)
+    needs_pool: bool = Field(default=False, exclude_if=lambda value: not value)
+    # ``options`` for an identity of version 2, where they differ.
+    version_2_options: str = Field(default="", exclude_if=lambda value: not value)
+    engine_version: str = Field(default="", exclude_if=lambda value: not value)
+    # Where that was found, since it may be upgraded before a start: an interpreter and its package, or an image's id.
+    version_package: tuple[str, str] | None = Field(default=None, exclude_if=lambda value: not value)
+    version_image: str = Field(default="", exclude_if=lambda value: not value)
+    # Where this host has the cache of Hugging Face's hub that the engine uses; "" if it has none.
+    hub_cache: str = Field(default="", exclude_if=lambda value: not value)
+    # Those of ``weights`` and ``option_file`` that can only come from the image if this host lacks them.
+    image_paths: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
 
 
 class EngineSetup(Record):
@@ -266,6 +276,7 @@ class EngineSetup(Record):
 
 
 POOL_ARGS_VARIABLE: Final = "KVTIERD_POOL_ARGS"
+IDENTITY_FILE_NAME: Final = "identity.json"
 
 
 class EnginePatch(Record):
@@ -280,6 +291,9 @@ class EnginePatch(Record):
             driver's ``pool_options`` with their values as a JSON list in ``KVTIERD_POOL_ARGS``, for the patch to put back.
             The marker is a JSON object: ``in_effect``, the counts ``failed_loads`` and ``late_saves``, and ``pool_lost``,
             which has the cause for each process that keeps the engine from the pool.
+            With ``kv_inputs``, ``IDENTITY_MARK`` becomes only a provisional identity, and the patch allows no hit and no
+            save while ``work_dir`` lacks ``identity.json``. That file has ``provisional``, and the ``identity`` which the
+            patch puts in its place in each key, or before a key that lacks it.
     """
 
     name: str

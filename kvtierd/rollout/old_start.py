@@ -120,16 +120,11 @@ def old_files(revision: Revision, plan: NodePlan) -> dict[str, FileSpec]:
 
 def redirect_key_plan(keys: KeyPlan, paths: Mapping[str, str]) -> KeyPlan:
     """Returns a copy of the key plan with the paths of weights and option file replaced by ``paths``."""
-
-    def replace_weight_paths(weights: tuple[str, ...]) -> tuple[str, ...]:
-        return tuple(paths.get(path, path) for path in weights)
-
     return keys.model_copy(
         update={
-            "weights": replace_weight_paths(keys.weights),
+            "weights": tuple(paths.get(path, path) for path in keys.weights),
             "option_file": _replace_paths(keys.option_file, paths),
             "link": keys.link and (keys.link[0], _replace_paths(keys.link[1], paths)),
-            "version_1": keys.version_1 and (replace_weight_paths(keys.version_1[0]), keys.version_1[1]),
         }
     )
 

@@ -24,7 +24,7 @@ class EngineSettings(RunnerSettings):
     weights_id: str | None = Field(
         None,
         pattern=r"^[ -~]{1,200}$",
-        description="identity of the weights and adapters in the KV keys; default: a hash of samples of their files",
+        description="identity of the weights and adapters in the KV keys; default: a hash of their files",
         examples=["qwen3-32b-legal-v7"],
     )
     nodes: tuple[UnitName, ...] = Field(

@@ -344,7 +344,7 @@ def profile(subject: Subject) -> None:
 
 
 def keys(subject: Subject) -> None:
-    """A launch that declares weights has IDENTITY_MARK in argv or env, and its options are those of no host or path."""
+    """A launch that declares weights has a guard, or IDENTITY_MARK in argv or env. Its options name no host or path."""
     for situation, context, launch in launches(subject):
         inputs = launch.kv_inputs
         marked = IDENTITY_MARK in " ".join((*launch.argv, *launch.env.values()))
@@ -352,7 +352,9 @@ def keys(subject: Subject) -> None:
         if inputs is None or not inputs.weights:
             expect(not marked, f"with {situation}: IDENTITY_MARK needs the weights in kv_inputs")
         elif not launch.refusals:
-            expect(marked or launch.clients == 0, f"with {situation}: IDENTITY_MARK is not in argv or env")
+            is_guarded = any(patch.guards_pool for patch in launch.patches)  # the guard adds the identity
+            needs_mark = launch.clients != 0 and not is_guarded
+            expect(marked or not needs_mark, f"with {situation}: IDENTITY_MARK is not in argv or env")
             moved = context.model_copy(update={"model": "/copy", "name": "e9", "port": 9, "work_dir": "/e9"})
             other = ask("launch()", functools.partial(subject.driver.launch, moved)).kv_inputs
             expect(other and other.options == inputs.options, f"with {situation}: a copy has other options")

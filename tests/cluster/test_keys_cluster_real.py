@@ -27,7 +27,6 @@ def lab(tmp_path, monkeypatch):
     for name, node in lab.nodes.items():
         (tmp_path / name).mkdir()
         (tmp_path / name / "config.json").write_text("1")
-        (tmp_path / name / "training_args.bin").write_text("only kvtierd 0.3 counts this")
         node.configure({"engine": {"ref": {"plugin": "parts", "model": tmp_path / name}}})
     yield lab
     lab.close()
@@ -81,9 +80,9 @@ def test_after_a_crash_all_parts_get_the_keys_of_the_weights_that_they_load(lab,
 
 
 @pytest.mark.release
-def test_parts_agree_on_their_keys_while_one_node_after_the_other_leaves_0_3(lab, tmp_path):
-    require_mount_namespace("0.3.0")
-    release = unpack("0.3.0", tmp_path / "release")
+def test_parts_agree_on_their_keys_while_one_node_after_the_other_leaves_0_6(lab, tmp_path):
+    require_mount_namespace("0.6.0")
+    release = unpack("0.6.0", tmp_path / "release")
 
     def start(name, source):
         with pytest.MonkeyPatch.context() as patch:
@@ -115,8 +114,8 @@ def test_parts_agree_on_their_keys_while_one_node_after_the_other_leaves_0_3(lab
 
     start("a", release)
     start("b", release)
-    version_1, _ = settled(lab, lambda a, b: a == b)
-    assert upgrade("b") == version_1
-    assert crash() == version_1
-    assert upgrade("a") == version_1
-    assert crash() != version_1
+    version_2, _ = settled(lab, lambda a, b: a == b)
+    assert upgrade("b") == version_2
+    assert crash() == version_2
+    assert upgrade("a") == version_2
+    assert crash() != version_2

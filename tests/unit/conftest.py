@@ -8,7 +8,8 @@ import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 
-from kvtierd.host import weight_samples
+from kvtierd.host import weight_hashes, weight_samples
+from kvtierd.host.weight_readers import WeightFile
 from tests.support.virtual_time import virtual_clocks
 from tests.unit import any_machine, caches
 
@@ -66,16 +67,22 @@ def quick_keys(short_keys):
 
 @pytest.fixture
 def weights_read_in_process(monkeypatch):
-    """Fingerprints weights without starting the reader's program each time. node/test_identities.py starts it."""
-    files_by_version = {1: weight_samples.version_1_files, 2: weight_samples.model_files}
+    """Reads weights without starting the readers' programs each time. node/test_identities.py starts them."""
 
-    def fingerprints(path, version):
-        files = files_by_version[version](Path(path))
-        return {name: weight_samples.stamp_and_fingerprint(file, {})[1] for name, file in files.items()}
+    def describe(path):
+        files = weight_samples.model_files(Path(path))
+        return {name: WeightFile(*weight_samples.describe_file(file, {})) for name, file in files.items()}
 
-    async def sample(files, _cache, user, version):
+    async def sample(files, _cache, user):
         assert user is None, "only the reader's program can read as another user"
         for path in files:
-            files[path] = await asyncio.to_thread(fingerprints, path, version)
+            files[path] = await asyncio.to_thread(describe, path)
+
+    async def hash_whole(files, _user, note_progress):
+        for index, file in enumerate(files):
+            assert file.size_bytes <= weight_hashes.PIECE_BYTES
+            digest = await asyncio.to_thread(weight_hashes.hash_piece, file.real_path, file.stamp, 0)
+            note_progress(index, file.size_bytes, digest.hex())
 
     monkeypatch.setattr("kvtierd.node.stores.identities.sample_weights", sample)
+    monkeypatch.setattr("kvtierd.node.weight_hasher.hash_weights", hash_whole)

@@ -12,6 +12,8 @@ from kvtierd.plan.shares import EngineShare
 
 # ``EngineKeys.running`` of an engine whose keys do not identify its weights. The value is sent to peers.
 OLD_KEYS = "old"
+UNNAMED_WEIGHTS = "unnamed"  # in place of an id of version 3: the weights cannot be hashed or named
+NO_IDENTITY = "none"  # likewise: kvtierd gives this engine no identity
 DIGEST_MARK = "#"  # begins a shared setting that goes as a digest
 # It may differ between nodes, and is in the digest only because nodes up to 0.6.0 have it in theirs.
 UNSHARED_SETTING = "[pool] purge_on_unclean"
@@ -82,7 +84,7 @@ class PartRun:
 class WeightIds(NamedTuple):
     """The ids of an engine's weights in one version of identities. Each is a hash, or "" if it is not known."""
 
-    running: str  # its own and its partners' weights at its start; ``OLD_KEYS``: it has no identity
+    running: str  # its own and its partners' weights at its start
     loaded: str  # its own weights at its start
     on_disk: str  # its own weights when they were last read
 
@@ -95,37 +97,33 @@ class EngineKeys(NamedTuple):
 
     unit: str
     running: str = ""
-    on_disk: str = ""
     unchecked: str = ""
     stated: str = ""
     problem: str = ""
     version: str = ""
-    loaded: str = ""
     running_v2: str = ""
     loaded_v2: str = ""
     on_disk_v2: str = ""
-
-    @property
-    def runs_with_version_1(self) -> bool:
-        """Whether the engine runs with an identity of version 1 in its keys."""
-        return self.version in {"", "1"} and self.running not in {"", OLD_KEYS}
+    running_v3: str = ""
+    loaded_v3: str = ""
+    on_disk_v3: str = ""
 
     @property
     def id_in_use(self) -> str:
-        """The id of the weights in the engine's keys. Engines with different ids share no blocks."""
-        return self.running if self.runs_with_version_1 else self.running_v2 or self.running
+        """The id of the samples in the engine's keys. Engines with different ids share no blocks."""
+        return self.running_v2 or self.running
+
+    @property
+    def runs_with_version_2(self) -> bool:
+        """Whether the engine runs with keys that have only samples of its weights."""
+        return self.version == "2" and bool(self.running_v2)
 
     def weight_ids(self, version: int) -> WeightIds:
         """Returns the ids of the running, loaded and on-disk weights in this version of identities."""
-        if version != 1:
+        if version == 2:
             return WeightIds(self.running_v2, self.loaded_v2, self.on_disk_v2)
-        if not self.version and self.runs_with_version_1:  # kvtierd 0.3 reports only what it has last read
-            return WeightIds(self.running, self.on_disk, self.on_disk)
-        return WeightIds(self.running, self.loaded, self.on_disk)
-
-    def common_version(self, other: EngineKeys) -> int:
-        """Returns the newest version of identities in which both running engines can have ids."""
-        return 2 if self.running_v2 and other.running_v2 else 1
+        reported = (self.running_v3, self.loaded_v3, self.on_disk_v3)
+        return WeightIds(*("" if text in {UNNAMED_WEIGHTS, NO_IDENTITY} else text for text in reported))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -343,12 +341,11 @@ def key_notes(engines: list[tuple[str, EngineKeys]]) -> list[str]:
     """
     keys_by_engine = {f"{keys.unit} on {node}": keys for node, keys in engines}
     notes = [f"{name} {keys.problem}" for name, keys in keys_by_engine.items() if keys.problem]
-    has_version_2 = any(keys.running_v2 and not keys.runs_with_version_1 for keys in keys_by_engine.values())
-    version_1 = [name for name, keys in keys_by_engine.items() if keys.runs_with_version_1]
-    old = [name for name, keys in keys_by_engine.items() if keys.running == OLD_KEYS]
-    if has_version_2:
-        old += version_1
-    if old and (has_version_2 or version_1):
+    old = [
+        name for name, keys in keys_by_engine.items() if keys.running == OLD_KEYS or keys.runs_with_version_2
+    ]
+    has_new_keys = any(keys.running_v3 for keys in keys_by_engine.values())
+    if old and has_new_keys:
         notes.append(
             f"engines with old and new keys share no blocks; these get new keys at a restart: {', '.join(old)}"
         )

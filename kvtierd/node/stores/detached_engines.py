@@ -11,6 +11,7 @@ from kvtierd.base.state_formats import L3_DETACHED
 OPERATOR = "an operator"
 POLICY = "the policy"
 WEIGHTS_GUARD = "the guard against replaced weights"  # such an L3 cannot be attached again
+WEIGHTS_HASH = "the hash of its weights"  # the engine was started without L3, and gets it when that is done
 
 
 class DetachedEngines:
@@ -30,7 +31,7 @@ class DetachedEngines:
         return unit_id in self._detached and self._detached[unit_id][0] == instance
 
     def detached_by(self, unit_id: str) -> str:
-        """Returns who detached the engine's L3: ``OPERATOR`` (also without an entry), ``POLICY`` or ``WEIGHTS_GUARD``."""
+        """Returns who detached the engine's L3: one of the names above, and ``OPERATOR`` without an entry."""
         return self._detached[unit_id][1] if unit_id in self._detached else OPERATOR
 
     def set_detached(self, unit_id: str, instance: str | None, by: str = OPERATOR) -> None:

@@ -1,26 +1,24 @@
-"""Finds the identity of an engine's weights, fills it in at a start, and stores what each engine was started with."""
+"""Samples an engine's weights, fills in their identity at a start, and stores what each engine was started with."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import json
 import os
 import re
-import secrets
-import sys
 from collections.abc import Callable
 from pathlib import Path
+from typing import Literal
 
 from kvtierd.base.openat import open_directory
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import IDENTITIES
-from kvtierd.base.system_calls import system_call
 from kvtierd.base.tasks import suppress_and_log
 from kvtierd.errors import HostError, StateError, UnitError
-from kvtierd.host import weight_samples
-from kvtierd.host.mounted_paths import inspect_path, reader_ids
+from kvtierd.host.mounted_paths import inspect_path
+from kvtierd.host.weight_readers import WeightFiles, list_hashes, sample_weights
+from kvtierd.node.weight_hasher import WeightHasher
 from kvtierd.plan.engines.config_file import kv_options_in, paths_in_options
 from kvtierd.plan.engines.identity import short_hash
 from kvtierd.plan.model import IDENTITY_MARK, HttpCall, KeyPlan, UnitSpec
@@ -28,35 +26,75 @@ from kvtierd.plan.record import Record
 
 READ_SECONDS = 300.0
 MAX_FILES = 10_000
-VERSION = 2  # of identities; kvtierd 0.3 makes version 1
+VERSION = 3  # of identities; version 2, which kvtierd 0.4 to 0.6 make, has only samples of the weights
 _LONG_ROPE = re.compile(r"longrope|long_factor")
+_COMMIT = re.compile(r"[0-9a-f]{40}")
 
 Fingerprints = dict[str, dict[str, str]]  # path of a model or adapter -> name of a file -> its fingerprint
+
+Delivery = Literal["start", "guard", "attach", "attach-marked", "none"]
+"""How an identity gets into the keys: with the start, through the guard, with the attach of L3, or not at all.
+
+"attach" becomes "attach-marked" once the run is listed among the engines without L3.
+"""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class WeightSources:
+    """What the whole id of an engine's weights is made from.
+
+    Attributes:
+        parts: For the model and each adapter, its path in ``files``, or else a text that names its contents.
+        unnamed: The paths and names for which neither is known.
+    """
+
+    parts: tuple[str, ...] = ()
+    files: WeightFiles = dataclasses.field(default_factory=dict)
+    unnamed: tuple[str, ...] = ()
+
+    def whole_id(self, hashed: WeightFiles) -> str:
+        """Returns an id that is equal for equal copies, given ``files`` with their hashes."""
+        hashes = list_hashes(hashed)
+        # What is hashed here goes into the keys. Any change of its form makes the stored blocks unreachable.
+        return short_hash([hashes.get(part, part) for part in self.parts])
 
 
 @dataclasses.dataclass(slots=True)
 class SampledWeights:
-    """The ids of the weights and options that an engine would load now."""
+    """The ids of the samples of the weights, and of the options, that an engine would load now."""
 
     weights: str = ""  # their id; "": they could not be read
     options: str = ""  # a hash, with those that depend on files
-    problem: str = ""
-    by_name: bool = False  # the host does not have all of its files
+    options_v2: str = ""
+    problem: str = ""  # why they could not be read
     files: Fingerprints = dataclasses.field(default_factory=dict)
+    sources: WeightSources = WeightSources()
+
+
+class PendingHash(Record):
+    """The files of a running engine as they were before its start, kept until they are hashed."""
+
+    keys: KeyPlan
+    user: str | None
+    sources: WeightSources
 
 
 @dataclasses.dataclass(slots=True)
 class WeightsIdentity:
-    """The ids of the weights that an engine was started with. An id is "" if it is not known."""
+    """The ids of the weights that an engine was started with. An id is "" if it is not known, or not yet."""
 
-    weights: str = ""  # the id of the engine's own weights, in version 1
-    shared: str = ""  # the id of its weights together with its partners', in version 1
-    weights_v2: str = ""
-    shared_v2: str = ""
-    version: int = 1  # which of the two pairs is in its keys
-    in_keys: str = ""  # that pair, and the options
+    weights_v2: str = ""  # the id of the samples of the engine's own weights
+    shared_v2: str = ""  # that id together with its partners'
+    weights_v3: str = ""  # the id of all their bytes, or ``UNNAMED_WEIGHTS``
+    shared_v3: str = ""
+    covered_v3: tuple[str, ...] = ()  # the ids in ``shared_v3``; none if no other engine has its keys
+    version: int = 1  # of the identity in its keys
+    provisional: str = ""  # the ids of version 2, and the options
+    in_keys: str = ""  # that, and the ids of version 3
+    delivery: Delivery = "start"
+    pending: PendingHash | None = None
     problem: str = ""
-    by_name: bool = False
+    by_name: bool = False  # in version 2: its keys have only the name of some of its weights
 
 
 class UnprovenLoad(Record):
@@ -69,25 +107,33 @@ class UnprovenLoad(Record):
     plugin: str = ""
     running_id: str = ""  # of the weights in its keys
     changed: str = ""  # a file that was seen to differ
+    hashed: WeightFiles = {}  # noqa: RUF012 - the files whose hashes its keys have had from the start
 
 
 class _IdentitiesRecord(Record):
     started: dict[str, tuple[str, WeightsIdentity]] = {}  # noqa: RUF012 - unit -> its digest and identity
     files: dict[str, str] = {}  # noqa: RUF012 - stamp -> fingerprint, the last used ones last
+    hashes: dict[str, str] = {}  # noqa: RUF012 - stamp -> hash of the whole file, likewise
     unproven: dict[str, UnprovenLoad] = {}  # noqa: RUF012 - by unit
 
 
 class IdentityStore:
-    """The store behind ``identities.json``: the engines' identities, unproven loads and cached fingerprints."""
+    """The store behind ``identities.json``: the engines' identities, unproven loads, and what was read of files."""
 
     def __init__(self, state_dir: Path, warn: Callable[[str], object]) -> None:
         self._file = StateFile(state_dir / IDENTITIES.name, IDENTITIES, warn)
         self._stored = self._file.load(_IdentitiesRecord.from_stored, _IdentitiesRecord())
+        self.hasher = WeightHasher(self._stored.hashes, self.save)
 
     def identity_at_start(self, spec: UnitSpec) -> WeightsIdentity:
         """Returns the identity at the unit's last start; an empty one unless that start had this specification."""
         digest, identity = self._stored.started.get(spec.id, ("", WeightsIdentity()))
         return identity if digest == spec.digest else WeightsIdentity()
+
+    def record(self, spec: UnitSpec, identity: WeightsIdentity) -> None:
+        """Saves the identity of the unit's coming or current run."""
+        self._stored.started[spec.id] = (spec.digest, identity)
+        self.save()
 
     @property
     def unproven_loads(self) -> dict[str, UnprovenLoad]:
@@ -95,30 +141,25 @@ class IdentityStore:
         return self._stored.unproven
 
     def save(self) -> None:
-        """Prunes the cached fingerprints to ``MAX_FILES`` and writes the file. A failure to write is suppressed."""
-        for stamp in list(self._stored.files)[:-MAX_FILES]:
-            del self._stored.files[stamp]
+        """Prunes the cached fingerprints and hashes to ``MAX_FILES``, and writes the file. A failure is suppressed."""
+        for cache in (self._stored.files, self._stored.hashes):
+            for stamp in list(cache)[:-MAX_FILES]:
+                del cache[stamp]
         with suppress_and_log("save the identities of weights", StateError):  # a full disk stops no engine
             self._file.write(self._stored.model_dump(mode="json"))
 
-    async def sample(self, keys: KeyPlan, user: str | None, version: int = VERSION) -> SampledWeights:
+    async def sample(self, keys: KeyPlan, user: str | None) -> SampledWeights:
         """Samples the weights and options as they are now; an error or timeout becomes the result's ``problem``.
 
         Child processes read the files, with the engine's rights and a deadline. Fingerprints are cached.
         """
         try:
             async with asyncio.timeout(READ_SECONDS):
-                if version == VERSION:
-                    return await self._sample_with_options(keys, user)
-                weights, options = keys.version_1 or (keys.weights, keys.options)
-                sampled = await self._sample_weight_files(weights, keys, user, version)
-                return dataclasses.replace(sampled, options=options)
+                return await self._sample_with_options(keys, user)
         # The timeout is caught here too: ``TimeoutError`` is an ``OSError``, with an empty text.
         except (HostError, OSError) as error:
             why = str(error) or f"it took more than {READ_SECONDS:g} s to read {format_identity_paths(keys)}"
-            return SampledWeights(
-                problem=f"shares no blocks until a restart can read its weights: {why[:200]!a}"
-            )
+            return SampledWeights(problem=describe_unreadable(why))
 
     async def _sample_with_options(self, keys: KeyPlan, user: str | None) -> SampledWeights:
         """Samples the weights, also those that the option file names, and hashes the options that shape the KV."""
@@ -131,102 +172,103 @@ class IdentityStore:
         in_file: dict[str, object] = {}
         if text:
             in_file = await asyncio.to_thread(kv_options_in, text, (*keys.file_options, *long_rope_options))
-        sampled = await self._sample_weight_files(
-            (*keys.weights, *paths_in_options(in_file)), keys, user, VERSION
-        )
+        weights = (*keys.weights, *paths_in_options(in_file))
+        revision = keys.revision or str(in_file.get("revision", ""))
+        sampled = await self._sample_weight_files(weights, revision, keys, user)
         if keys.option_file:
             sampled.files[keys.option_file] = {".": short_hash(in_file)}
         unread_file = [keys.option_file, keys.image] if keys.option_file and text is None else []
-        if unread_file and not sampled.problem:
-            sampled.problem = (
-                f"has only the name of {keys.option_file[:200]!a} in its keys, since it cannot be read"
-            )
+        if unread_file and not keys.stated:
+            unnamed = (*sampled.sources.unnamed, keys.option_file)
+            sampled.sources = dataclasses.replace(sampled.sources, unnamed=unnamed)
         given = {name: value for name, value in long_rope_options.items() if value}
         sampled.options = short_hash(VERSION, keys.options, given, in_file, unread_file)
+        sampled.options_v2 = short_hash(
+            2, keys.version_2_options or keys.options, given, in_file, unread_file
+        )
         return sampled
 
     async def _sample_weight_files(
-        self, weights: tuple[str, ...], keys: KeyPlan, user: str | None, version: int
+        self, weights: tuple[str, ...], revision: str, keys: KeyPlan, user: str | None
     ) -> SampledWeights:
-        """Returns the weights' id and fingerprints. A stated id is hashed instead, and absent paths count by name."""
-        if keys.stated or not weights:
-            return SampledWeights(weights=short_hash(keys.stated) if keys.stated else "")
-        files: Fingerprints = {path: {} for path in weights if path.startswith("/")}
-        await sample_weights(files, self._stored.files, user, version)
-        # What is hashed here goes into the keys. Any change of its form makes the stored blocks unreachable.
-        parts: list[object] = []
-        for path in weights:
-            if path not in files:
-                parts.append([path, False])  # a name, such as that on a model hub
-            elif not files[path]:
-                parts.append([path, keys.image])  # not on this host, but perhaps in the image
-            else:
-                parts.append(files[path])
-        all_sampled = all(files.get(path) for path in weights)
-        sampled = SampledWeights(weights=short_hash(parts), by_name=not all_sampled, files=files)
-        absent = [path[:200] for path in files if not files[path]]
-        if absent:
-            sampled.problem = f"has only a name in its keys, since {absent[0]!a} is not found; set weights_id"
-        return sampled
+        """Returns the weights' id, fingerprints and sources. A stated id takes the place of all files.
 
-    def record_start_and_fill(
-        self, spec: UnitSpec, keys: KeyPlan, started: WeightsIdentity, options: str
-    ) -> UnitSpec:
-        """Saves the identity of a start, makes the model's link if any, and returns ``spec`` with the identity in it.
-
-        If the weights are not known, the engine gets keys that no other has. Raises ``UnitError`` if the link fails.
+        ``revision`` is that of the first of the weights, if they are on the hub.
         """
-        weights = started.weights if started.version == 1 else started.weights_v2
-        shared = started.shared if started.version == 1 else started.shared_v2
-        identity = short_hash(weights or secrets.token_hex(), shared, options)
-        self._stored.started[spec.id] = (spec.digest, dataclasses.replace(started, in_keys=identity))
-        self.save()
-        if keys.link:
-            link_path, model = keys.link
-            _replace_model_link(Path(link_path).with_name(identity), model)
-        argv = tuple(word.replace(IDENTITY_MARK, identity) for word in spec.argv)
-        env = {name: value.replace(IDENTITY_MARK, identity) for name, value in spec.env.items()}
-        return spec.model_copy(update={"argv": argv, "env": env, "planned_digest": spec.digest})
+        if keys.stated:
+            stated_id = short_hash(keys.stated)
+            return SampledWeights(weights=stated_id, sources=WeightSources(parts=(stated_id,)))
+        if not weights:
+            return SampledWeights()
+        paths = [path for path in weights if path.startswith("/")]
+        revisions = {name: revision if name == weights[0] else "" for name in weights if name not in paths}
+        commits = {name: each for name, each in revisions.items() if _COMMIT.fullmatch(each)}
+        branch_files = {
+            name: _locate_branch_file(keys.hub_cache, name, branch)
+            for name, branch in revisions.items()
+            if keys.hub_cache and name not in commits
+        }
+        states: WeightFiles = {path: {} for path in (*paths, *branch_files.values())}
+        await sample_weights(states, self._stored.files, user)
+        files = {path: {name: file.fingerprint for name, file in states[path].items()} for path in states}
+        # Such a file is so short that its fingerprint has all of it.
+        commits |= {name: files[path]["."] for name, path in branch_files.items() if "." in files[path]}
+        found = {path: states[path] for path in paths if states[path]}
+        sources = WeightSources(
+            parts=tuple(commits.get(path, path) for path in weights),
+            files=found,
+            unnamed=tuple(path for path in weights if path not in found and path not in commits),
+        )
+        return SampledWeights(weights=_hash_samples(weights, files, keys.image), files=files, sources=sources)
 
     def fill_call(self, spec: UnitSpec, call: HttpCall) -> HttpCall:
         """Returns the HTTP call with the running engine's identity filled into the body.
 
-        Raises ``UnitError`` if that identity is needed and lost.
+        Raises ``UnitError`` if that identity is needed, and is lost or not done.
         """
         body = json.dumps(call.body)
-        identity = self.identity_at_start(spec).in_keys
+        started = self.identity_at_start(spec)
+        identity = started.in_keys
         if IDENTITY_MARK in body and not identity:
             hint = f"kvtierctl restart {spec.id} starts it with its L3"
+            if started.pending:
+                hint = "wait until its weights are hashed; kvtierctl status has the progress"
             raise UnitError(f"the keys of {spec.id} are not known", hint=hint, code="engine.keys-unknown")
         return call.model_copy(update={"body": json.loads(body.replace(IDENTITY_MARK, identity))})
 
 
-@system_call
-async def sample_weights(files: Fingerprints, cache: dict[str, str], user: str | None, version: int) -> None:
-    """Runs a child as ``user`` that fills ``files``, for each path, with the fingerprint of each file by name.
+def fill_identity(spec: UnitSpec, keys: KeyPlan, identity: str) -> UnitSpec:
+    """Makes the model's link if any, and returns ``spec`` with the identity in it. The link may raise ``UnitError``."""
+    if keys.link:
+        link_path, model = keys.link
+        _replace_model_link(Path(link_path).with_name(identity), model)
+    argv = tuple(word.replace(IDENTITY_MARK, identity) for word in spec.argv)
+    env = {name: value.replace(IDENTITY_MARK, identity) for name, value in spec.env.items()}
+    return spec.model_copy(update={"argv": argv, "env": env, "planned_digest": spec.digest})
 
-    ``cache`` has the fingerprints by stamp, and is updated too. Raises ``HostError`` if the child fails.
-    """
-    pipe = asyncio.subprocess.PIPE
-    ids = reader_ids(user)
-    command = (sys.executable, "-I", "-S", weight_samples.__file__)
-    child = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, stderr=pipe)
-    assert child.stdin and child.stdout and child.stderr  # noqa: PT018 - they are pipes
-    try:
-        # ``host.weight_samples`` unpacks this list, and writes the lines read below, by position.
-        child.stdin.write(json.dumps([list(files), cache, ids, version]).encode())
-        child.stdin.close()
-        # Each fingerprint is cached as it comes, so that a try after a timeout goes on where this one ends.
-        async for line in child.stdout:
-            path, name, stamp, fingerprint = json.loads(line)
-            files[path][name] = fingerprint
-            cache[stamp] = cache.pop(stamp, fingerprint)  # moves it to the end, which is pruned last
-        error_lines = (await child.stderr.read()).decode(errors="replace").splitlines()
-        if await child.wait():
-            raise HostError(error_lines[-1] if error_lines else "their reader was killed")
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            child.kill()
+
+def describe_unreadable(why: str) -> str:
+    """Returns the problem of an engine whose weights could not be read."""
+    return f"shares no blocks until a restart can read its weights: {why[:200]!a}"
+
+
+def _hash_samples(weights: tuple[str, ...], files: Fingerprints, image: str) -> str:
+    """Returns the id of version 2, in which weights without files count by their name."""
+    # Hosts compare this id, also with those of kvtierd 0.6.
+    parts: list[object] = []
+    for path in weights:
+        if path not in files:
+            parts.append([path, False])  # a name, such as that on a model hub
+        elif not files[path]:
+            parts.append([path, image])  # not on this host, but perhaps in the image
+        else:
+            parts.append(files[path])
+    return short_hash(parts)
+
+
+def _locate_branch_file(hub_cache: str, name: str, branch: str) -> str:
+    """Returns the file in which Hugging Face's library notes the commit that it has found for a branch or tag."""
+    return f"{hub_cache}/models--{name.replace('/', '--')}/refs/{branch or 'main'}"
 
 
 def format_identity_paths(keys: KeyPlan) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from kvtierd.plan.engines.context import installed_version
+from kvtierd.plan.engines.identity import with_hub_cache
 from kvtierd.plan.engines.launch import PlannedEngine
 from kvtierd.plan.environment import (
     CANN_VARIABLE,
@@ -68,10 +69,21 @@ def with_environment_and_home(node: NodeContext, planned: PlannedEngine) -> Plan
             "engine.relative-path",
             f"{relative} is a relative path, so the engine does not run in its home; write an absolute path",
         )
-    changes = {"argv": without_cwd_imports(launch.argv), "env": home.extend_env(env, weights=True)}
+    env = home.extend_env(env, weights=True)
+    changes = {"argv": without_cwd_imports(launch.argv), "env": env}
+    keys = planned.keys
+    if keys is not None and keys.weights:
+        is_found_on_host = installed is not None and not start.image
+        version = {
+            "engine_version": installed or engine.version or "",
+            "version_package": (planned.context.python, driver.package) if is_found_on_host else None,
+            "version_image": start.image_id,
+        }
+        keys = with_hub_cache(keys.model_copy(update=version), engine, start.env | env)
     return dataclasses.replace(
         planned,
         launch=launch.model_copy(update=changes),
+        keys=keys,
         home=home.directory,
         workdir=home.working_directory(launch.argv),
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Final
 
 from kvtierd.settings import EngineSettings
@@ -18,14 +19,18 @@ def describe_named_weights(engine: EngineSettings, name: str, costs: list[str]) 
     )
 
 
+def uses_modelscope(env: Mapping[str, str]) -> bool:
+    """Returns whether an engine with these variables takes names from ModelScope instead of Hugging Face."""
+    return any(
+        variable.endswith("_USE_MODELSCOPE") and value.lower() in {"1", "true"}
+        for variable, value in env.items()
+    )
+
+
 def _advise_directory(engine: EngineSettings, name: str) -> str:
     if name != engine.model or not _HUB_NAME.fullmatch(name):
         return "Write an absolute path, or weights_id"
-    uses_modelscope = any(
-        variable.endswith("_USE_MODELSCOPE") and value.lower() in {"1", "true"}
-        for variable, value in engine.env.items()
-    )
-    if uses_modelscope:
+    if uses_modelscope(engine.env):
         download = f"Run modelscope download --model {name} --local_dir DIR, and write that absolute path"
     elif engine.runner == "docker":  # the hub's cache has links that lead out of the mounted directory
         download = f"Run hf download {name} --local-dir DIR, and write that absolute path"

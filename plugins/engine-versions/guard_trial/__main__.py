@@ -53,6 +53,8 @@ def start_engine(spec: EngineSpec, directory: Path) -> SteppedEngine:
     if not spec.is_guarded:
         return SteppedEngine([str(model), *spec.arguments, *spec.pool_arguments])
     spec.report_path.unlink(missing_ok=True)
+    identity = {"provisional": model.name, "identity": f"whole-{model.name}"}
+    Path(spec.work_dir, "identity.json").write_text(json.dumps(identity))
     sys.path.insert(0, str(Path(spec.work_dir, "patches")))
     os.environ["KVTIERD_POOL_ARGS"] = json.dumps(spec.pool_arguments)
     return SteppedEngine([str(model), *spec.arguments])

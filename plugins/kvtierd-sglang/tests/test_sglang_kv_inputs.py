@@ -47,7 +47,6 @@ def test_adapters_are_weights():
     paths = ["/a", "b=/b", {"lora_name": "c", "lora_path": "/c"}]
     assert inputs({"lora-paths": paths}).weights == (context().model, "/a", "/b", "/c")
     assert inputs({"lora-path": "b=/b"}).weights == (context().model, "/b")
-    assert inputs({"lora-path": "b=/b"}).version_1 == inputs({}).version_1
 
 
 def test_a_variable_that_reorders_the_cache_counts():

@@ -39,4 +39,4 @@ def test_the_file_back_end_has_none_of_memcaches_obstacles():
 def test_the_grouping_of_layers_is_in_the_identity_only_where_it_is_set(change):
     usual = SglangDriver().launch(context()).kv_inputs
     changed = SglangDriver().launch(context(**change)).kv_inputs
-    assert usual.options == usual.version_1[1] == changed.version_1[1] != changed.options
+    assert usual.options != changed.options

@@ -5,7 +5,7 @@ import os
 from pathlib import Path
 
 from kvtierd_vllm.pool_guard import memcache, report
-from pool_guard_lab import Clock, open_access, read_report
+from pool_guard_lab import Clock, deliver_identity, open_access, read_report
 
 from tests.support import raw_client
 
@@ -17,9 +17,15 @@ class GuardedClient(raw_client.Client):
         report.path = Path(report_file)
         report.create()
         memcache.time = Clock()
+        identity = memcache.access.identity  # the store's class has its method
+        identity.__init__()
         memcache.access.__init__()
+        memcache.access.identity = identity
         if is_open:
             open_access(memcache.access)
+
+    def deliver_identity(self, provisional, whole):
+        deliver_identity(provisional, whole)
 
     def set_seconds_a_call(self, seconds):
         memcache.time.seconds_a_reading = seconds

@@ -2,7 +2,9 @@
 
 import json
 
-from kvtierd_vllm.pool_guard import report
+from kvtierd_vllm.pool_guard import identity, report
+
+from kvtierd.plan.engines.identity import format_identity_file
 
 
 class Clock:
@@ -31,8 +33,18 @@ class Supervisor:
         self.failed_loads += 1
 
 
-def open_access(access):
-    """Does what a worker's half does when it takes over, and returns its stand-in."""
+def deliver_identity(provisional, whole):
+    """Does what kvtierd does when the weights are hashed; with ``None``, what it does before a start."""
+    identity.path = report.path.with_name("identity.json")
+    if whole is None:
+        identity.path.unlink(missing_ok=True)
+    else:
+        identity.path.write_text(format_identity_file(provisional, whole))
+
+
+def open_access(access, whole_identity=""):
+    """Does what a worker's half does when it takes over, and returns its stand-in. By default, keys stay as they are."""
+    deliver_identity("", whole_identity)
     access.supervisor = Supervisor()
     access.allows_lookups = True
     return access.supervisor

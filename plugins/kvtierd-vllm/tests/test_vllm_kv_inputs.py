@@ -21,9 +21,36 @@ def test_the_last_part_of_the_path_is_the_identity_and_clients_keep_the_name():
     assert launch({"l3": "off"}).argv[2] == MODEL
 
 
-def test_a_hub_s_name_stays_and_cannot_separate_keys():
-    made = launch(model="Qwen/Qwen3-32B")
-    assert (made.argv[2], made.kv_inputs) == ("Qwen/Qwen3-32B", None)
+def test_a_hub_s_name_stays_and_only_the_guard_separates_its_keys():
+    made = launch({"revision": "v2"}, model="Qwen/Qwen3-32B")
+    assert (made.argv[2], made.kv_inputs.weights, made.kv_inputs.revision) == (
+        "Qwen/Qwen3-32B",
+        ("Qwen/Qwen3-32B",),
+        "v2",
+    )
+    assert launch(model="Qwen/Qwen3-32B", allows_patches=False).kv_inputs is None
+
+
+@pytest.mark.parametrize("table", [{"discard_partial_chunks": False}, {"save_decode_cache": True}])
+def test_options_that_reorder_a_block_count_in_the_versions_that_do_so(table):
+    usual, changed = launch().kv_inputs, launch({"kv-transfer": table}).kv_inputs
+    assert usual.options != changed.options
+    assert usual.version_2_options == changed.version_2_options == usual.options | {"release": ["0", "35"]}
+    assert launch({"kv-transfer": table}, version="0.30.0").kv_inputs.options == usual.options
+
+
+def test_a_decode_engine_that_saves_has_the_keys_of_a_prefill_engine_with_the_same_order():
+    sides = {"prefill": {"tp_size": 1}, "decode": {"tp_size": 1}}
+    decode = launch({"kv-transfer": sides | {"consumer_is_to_put": True}}, role="decode").kv_inputs
+    assert decode != launch({"kv-transfer": sides}, role="prefill").kv_inputs
+    assert decode == launch({"kv-transfer": sides | {"save_decode_cache": True}}, role="prefill").kv_inputs
+
+
+def test_an_engine_whose_layers_share_memory_needs_the_pool_from_its_start():
+    assert not launch({"kv-transfer": {"use_layerwise": True}}).kv_inputs.needs_pool
+    assert launch(
+        {"kv-transfer": {"use_layerwise": True, "layerwise_num_shared_buffers": 2}}
+    ).kv_inputs.needs_pool
 
 
 def test_a_pool_for_any_tensor_parallelism_has_the_identity_in_its_prefix():
@@ -55,9 +82,7 @@ def test_options_that_change_kv_change_the_identity():
         {"lora-modules": ["a=/a"]},
         {"lora-modules": ["b=/a"]},
     ]
-    found = [launch(args).kv_inputs.options for args in variants] + [
-        launch(version="0.30.0").kv_inputs.options
-    ]
+    found = [launch(args).kv_inputs.options for args in variants]
     assert all(found.count(options) == 1 for options in found)
 
 
@@ -84,10 +109,9 @@ def test_the_files_that_an_option_names_count_in_place_of_their_path(option):
     assert (one.weights, one.options) == ((MODEL, "/a"), copy.options)
 
 
-def test_an_abbreviation_is_its_option_and_version_1_stays_without_it():
+def test_an_abbreviation_is_its_option():
     short = launch({"hf-override": {"a": 1}, "calculate-kv": True}).kv_inputs
     assert short.options == launch({"hf-overrides.a": 1, "calculate-kv-scales": True}).kv_inputs.options
-    assert short.version_1 == launch().kv_inputs.version_1
 
 
 def test_what_depends_on_files_is_left_to_the_start():
@@ -95,7 +119,6 @@ def test_what_depends_on_files_is_left_to_the_start():
     assert inputs.options == launch().kv_inputs.options
     assert (inputs.option_file, inputs.long_rope_options) == ("/etc/a.yaml", {"max-model-len": 8192})
     assert {"dtype", "tensor-parallel-size", "lora-modules"} <= set(inputs.file_options)
-    assert inputs.version_1[1]["config"] == "/etc/a.yaml"
 
 
 def test_prefill_and_decode_engines_have_one_identity():

@@ -13,8 +13,10 @@ RAY = {"distributed-executor-backend": "ray"}
 RESOLVER = {"VLLM_LORA_RESOLVER_CACHE_DIR": "/adapters"}
 
 
-def launch(args, env=None):
-    return VllmAscendDriver().launch(context(model=MODEL, version="0.35.0rc1", args=args, env=env or {}))
+def launch(args, env=None, **changes):
+    return VllmAscendDriver().launch(
+        context(model=MODEL, version="0.35.0rc1", args=args, env=env or {}, **changes)
+    )
 
 
 @pytest.mark.parametrize(
@@ -27,7 +29,11 @@ def launch(args, env=None):
     ],
 )
 def test_the_path_is_kept_where_it_is_wanted_or_needed(args, env):
-    made = launch(args, env)
+    guarded = launch(args, env)
+    assert (guarded.argv[2], guarded.kv_inputs.weights) == (MODEL, (MODEL,))
+    assert "engine.path-kept" not in noted(guarded)
+
+    made = launch(args, env, allows_patches=False)
     assert (made.argv[2], made.kv_inputs, refused(made)) == (MODEL, None, [])
     assert "--keep-model-path" not in made.argv
     (note,) = (note for note in made.notes if note.code == "engine.path-kept")
@@ -44,11 +50,14 @@ def test_otherwise_the_engine_gets_the_link_and_the_tokenizer_the_path(args, env
     assert "engine.path-kept" not in noted(made)
 
 
-def test_the_plan_says_that_the_keys_of_a_kept_path_may_clash():
-    args = {"tensor-parallel-size": 2, "keep-model-path": True}
-    plan = planned(settings_of("single-host-a2", args=args), "a2-2cards")
-    assert plan.refusals == ()
-    assert {"engine.path-kept", "engine.keys-may-clash"} <= {note.code for note in plan.notes}
+def test_the_keys_of_a_kept_path_may_clash_only_without_the_guard():
+    settings = settings_of("single-host-a2", args={"tensor-parallel-size": 2, "keep-model-path": True})
+    without_guard = settings.model_copy(
+        update={"node": settings.node.model_copy(update={"patch_engines": False})}
+    )
+    warnings = {"engine.path-kept", "engine.keys-may-clash"}
+    assert warnings <= {note.code for note in planned(without_guard, "a2-2cards").notes}
+    assert warnings.isdisjoint(note.code for note in planned(settings, "a2-2cards").notes)
 
 
 @pytest.mark.parametrize("args", [{"l3": "off"}, {"kv-transfer": {"store_tp_size": 2}}])

@@ -157,7 +157,7 @@ def test_synchronous_loads_are_noted_where_they_lose_later_turns():
 def test_the_grouping_of_layers_is_in_the_identity_only_where_it_is_set(change):
     usual = launch(model="/w/gpt-oss").kv_inputs
     changed = launch(model="/w/gpt-oss", **change).kv_inputs
-    assert usual.options == usual.version_1[1] == changed.version_1[1] != changed.options
+    assert usual.options != changed.options
 
 
 def test_data_parallel_ranks_of_one_host_share_a_kv_port():

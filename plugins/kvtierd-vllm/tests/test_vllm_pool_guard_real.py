@@ -61,6 +61,42 @@ def test_only_an_opened_store_finds_and_saves(plain, guarded, key, tmp_path, is_
     assert guarded.begin_layerwise_save(keys=[f"{key}-layers"], size=SIZE) == [is_open]
 
 
+def test_without_the_identity_nothing_is_found_loaded_or_saved(plain, guarded, key):
+    guarded.deliver_identity(provisional="samples", whole=None)
+    assert plain.put(key, size=SIZE) == 0
+    assert guarded.exist_many([key]) == guarded.readable_many([key]) == [False]
+    assert guarded.get_many([key], size=SIZE) == ["miss"]
+    assert guarded.failed_loads() == 1
+
+    guarded.put(f"{key}-new", size=SIZE)
+    assert plain.exist_many([f"{key}-new", f"identity-unknown@{key}-new"]) == [False] * 2
+    assert guarded.begin_layerwise_save(keys=[f"{key}-layers"], size=SIZE) == [False]
+
+
+@pytest.mark.parametrize(("start", "in_pool"), [("samples", "whole"), ("Qwen3", "whole@Qwen3")])
+def test_every_call_has_the_identity_in_its_keys(plain, guarded, key, start, in_pool):
+    guarded.deliver_identity(provisional="samples", whole="whole")
+    guarded.put(f"{start}@{key}", size=SIZE)
+    save_layers(guarded, f"{start}@{key}-layers")
+
+    for name in (key, f"{key}-layers"):
+        assert plain.exist_many([f"{start}@{name}", f"{in_pool}@{name}"]) == [False, True]
+        assert guarded.exist_many([f"{start}@{name}"]) == [True]
+        assert guarded.get_many([f"{start}@{name}"], size=SIZE) == ["ok"]
+        assert guarded.load_layerwise(f"{start}@{name}", size=SIZE)
+    assert guarded.failed_loads() == 0
+
+
+@pytest.mark.parametrize("later", [None, "other"])
+def test_an_identity_that_is_withdrawn_allows_only_loads(guarded, key, later):
+    guarded.deliver_identity(provisional="samples", whole="whole")
+    guarded.put(key, size=SIZE)
+    guarded.deliver_identity(provisional="samples", whole=later)
+    guarded.put(f"{key}-later", size=SIZE)
+    assert guarded.exist_many([key, f"{key}-later"]) == [True, False]
+    assert guarded.get_many([key], size=SIZE) == ["ok"]
+
+
 def test_a_load_fails_if_one_of_its_keys_is_gone(plain, guarded, key):
     keys = [key, f"{key}-2"]
     plain.put_many(keys, size=SIZE)

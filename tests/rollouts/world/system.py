@@ -15,6 +15,7 @@ from kvtierd.base.sockets import Listener
 from kvtierd.errors import EndpointError
 from kvtierd.host.mounted_paths import PathAnswer
 from kvtierd.host.view import CommandResult
+from kvtierd.host.weight_readers import WeightFile
 from kvtierd.node.planning.inputs import read_inventory
 from kvtierd.node.planning.option_files import with_option_files
 from kvtierd.units.procfs import Stat
@@ -96,11 +97,18 @@ class SimulatedSystem:
             return PathAnswer(0, 0, "", self._host.real_path(path))
         return PathAnswer(errno.ENOENT, 0, "", "")
 
-    async def sample_weights(self, files, cache, user, version):
+    async def sample_weights(self, files, cache, user):
         self._host.weights_reads += 1
         await asyncio.sleep(self._host.weights_read_seconds * self._host.world.noise.uniform(0.5, 1))
-        for path, fingerprints in files.items() if self._host.has_weights else ():
-            fingerprints["model.safetensors"] = self._host.real_path(path)
+        for path, states in files.items() if self._host.has_weights else ():
+            real_path = self._host.real_path(path)
+            states["model.safetensors"] = WeightFile(
+                real_path, real_path, real_path, size_bytes=1, modified_ns=0
+            )
+
+    async def hash_weights(self, files, user, note_progress):
+        for index, file in enumerate(files):
+            note_progress(index, file.size_bytes, file.fingerprint)
 
     # -- processes. A process has one listening socket for each of its ports, whose inode is the process's id.
 

@@ -1,6 +1,7 @@
 """An engine is ready only once its files are known not to have changed during its start."""
 
 import asyncio
+import os
 import socket
 
 import pytest
@@ -37,8 +38,10 @@ class StartLab:
     async def start(self, url=None):
         await self.check.finish_last_run(UNIT)
         keys = KeyPlan(weights=(str(self.file.parent),))
-        files = (await self.identities.sample(keys, None)).files
-        self.check.begin(UNIT, UnprovenLoad(keys=keys, user=None, files=files, uses_pool=True), url)
+        sampled = await self.identities.sample(keys, None)
+        hashed = await self.identities.hasher.add_hashes(sampled.sources.files, None)
+        load = UnprovenLoad(keys=keys, user=None, files=sampled.files, hashed=hashed, uses_pool=True)
+        self.check.begin(UNIT, load, url)
         self.identities.save()
         self.runs += 1
         self.node.supervisor.show(UNIT, "starting", run=str(self.runs))
@@ -101,9 +104,30 @@ async def test_a_switch_restarts_the_engine_and_its_blocks_are_reported_once_it_
 @pytest.mark.parametrize("then", [StartLab.end, StartLab.start])
 async def test_a_run_that_ends_before_its_proof_is_compared_too(lab, then, switched):
     await lab.start()
-    lab.file.write_text("new" if switched else "old")
+    if switched:
+        lab.file.write_text("new")
     await then(lab)
     assert bool(lab.reports) is switched
+
+
+@pytest.mark.parametrize(
+    ("contents", "keeps_time", "is_ready"),
+    [([], True, True), ([b"1"], True, False), ([b"1", b"0"], False, False)],
+    ids=["only touched", "edited with its old time", "edited and undone"],
+)
+async def test_an_edit_between_the_samples_counts_too(lab, contents, keeps_time, is_ready):
+    lab.file.write_bytes(b"0" * 20_000_000)
+    before = lab.file.stat()
+    await lab.start()
+    with lab.file.open("r+b") as file:
+        for content in contents:
+            os.pwrite(file.fileno(), content, 10_000)
+    if keeps_time:
+        os.utime(lab.file, ns=(before.st_atime_ns, before.st_mtime_ns))
+    load = lab.identities.unproven_loads[UNIT]
+    assert (await lab.identities.sample(load.keys, None)).files == load.files
+    lab.start_daemon()
+    assert await lab.becomes_ready() is is_ready
 
 
 async def test_a_read_that_began_during_the_load_proves_nothing(lab):

@@ -1,5 +1,6 @@
 """The identity of weights, found by the real reader in real files."""
 
+import asyncio
 import json
 import os
 import random
@@ -9,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.errors import UnitError
-from kvtierd.host import weight_samples
+from kvtierd.errors import HostError, UnitError
+from kvtierd.host import weight_hashes, weight_samples
+from kvtierd.node import weight_hasher
 from kvtierd.node.stores import identities
-from kvtierd.node.stores.identities import IdentityStore, WeightsIdentity
+from kvtierd.node.stores.identities import IdentityStore, WeightsIdentity, fill_identity
 from kvtierd.plan.model import IDENTITY_MARK, HttpCall, KeyPlan, UnitSpec
 
 TENSORS, TENSOR_BYTES = 40, 50_000
@@ -54,6 +56,11 @@ async def read(store, *paths, user=None, **fields):
     return await store.sample(KeyPlan(weights=tuple(map(str, paths)), **fields), user)
 
 
+async def whole_id(store, *paths, user=None, **fields):
+    sources = (await read(store, *paths, user=user, **fields)).sources
+    return sources.whole_id(await store.hasher.add_hashes(sources.files, user))
+
+
 def unit(keys, *argv, **fields):
     return UnitSpec(id="kvtier-engine-e", kind="engine", name="e", argv=argv, kv_keys=keys, **fields)
 
@@ -91,11 +98,60 @@ async def test_a_copy_is_equal_whatever_its_path_times_links_and_other_files(sto
     for name in ("README.md", "generation_config.json", "tokenizer_config.json", "nohup.out", f".{SHARD}"):
         (copy / name).write_text("other")
     found = await read(store, model)
-    assert ((await read(store, copy)).weights, len(found.weights), found.by_name) == (
-        found.weights,
-        24,
-        False,
+    assert ((await read(store, copy)).weights, len(found.weights)) == (found.weights, 24)
+    assert await whole_id(store, copy) == await whole_id(store, model)
+
+
+@pytest.mark.slow
+async def test_one_edited_row_escapes_the_samples_but_not_the_hash(store, model):
+    samples, whole = (await read(store, model)).weights, await whole_id(store, model)
+    flip(model / SHARD, -TENSOR_BYTES // 4)
+    assert (await read(store, model)).weights == samples
+    assert await whole_id(store, model) != whole
+
+
+@pytest.mark.slow
+async def test_every_piece_of_a_large_file_counts_in_its_place(store, tmp_path):
+    piece_bytes = weight_hashes.PIECE_BYTES
+    file = tmp_path / "model.bin"
+    places = [0, piece_bytes - 1, piece_bytes, 2 * piece_bytes]
+    seen = set()
+    for place in places:
+        with file.open("wb") as sparse:
+            sparse.truncate(2 * piece_bytes + 1)
+            os.pwrite(sparse.fileno(), b"1", place)
+        seen.add(await whole_id(store, file))
+    assert len(seen) == len(places)
+
+
+@pytest.mark.slow
+async def test_a_state_is_hashed_once_for_all_engines_and_later_daemons(store, tmp_path, monkeypatch):
+    reads = []
+    hash_weights = weight_hasher.hash_weights
+    monkeypatch.setattr(
+        weight_hasher, "hash_weights", lambda *given: reads.append(given) or hash_weights(*given)
     )
+    first, second = await asyncio.gather(
+        whole_id(store, os.__file__), whole_id(store, os.__file__)
+    )  # an old file
+    store.save()
+    assert await whole_id(IdentityStore(tmp_path, pytest.fail), os.__file__) == first == second
+    assert len(reads) == 1
+
+
+@pytest.mark.slow
+async def test_a_file_that_has_changed_since_its_stamp_gets_no_hash(store, model):
+    await asyncio.sleep(weight_samples.SETTLED_SECONDS)
+    files = (await read(store, model)).sources.files
+    flip(model / SHARD, -TENSOR_BYTES // 4)
+    with pytest.raises(HostError, match=f"{SHARD} has changed"):
+        await store.hasher.add_hashes(files, None)
+
+
+async def test_a_reading_that_stalls_is_given_up(store, model, monkeypatch):
+    monkeypatch.setattr(weight_hasher, "STALL_SECONDS", 0.001)
+    with pytest.raises(HostError, match="nothing could be read"):
+        await whole_id(store, model)
 
 
 @pytest.mark.slow
@@ -132,7 +188,6 @@ def test_what_no_engine_loads_does_not_count(model, name):
     (model / name).parent.mkdir(exist_ok=True)
     write_large(model / name)
     assert weight_samples.model_files(model) == before
-    assert name in weight_samples.version_1_files(model)
 
 
 def test_large_files_count_where_the_format_is_unknown(tmp_path):
@@ -201,7 +256,7 @@ def test_a_file_is_read_again_exactly_when_it_may_have_changed(model, monkeypatc
 async def test_fingerprints_outlast_the_daemon(store, tmp_path):
     keys = KeyPlan(weights=(os.__file__,))  # an old file
     first = await store.sample(keys, None)
-    store.record_start_and_fill(unit(keys), keys, WeightsIdentity(), "")
+    store.save()
     assert await IdentityStore(tmp_path, pytest.fail).sample(keys, None) == first
     stored = json.loads((tmp_path / "identities.json").read_text())
     stored["files"] = dict.fromkeys(stored["files"], "taken from the stored file")
@@ -210,23 +265,38 @@ async def test_fingerprints_outlast_the_daemon(store, tmp_path):
 
 
 @pytest.mark.slow
-async def test_without_files_the_name_or_the_setting_counts(store, model):
-    found = [
-        await read(store, "Qwen/Qwen3"),
-        await read(store, "Other/Qwen3"),
-        await read(store, "/only/in/image", image="one"),
-        await read(store, "/only/in/image", image="two"),
-    ]
-    assert (len({one.weights for one in found}), {one.by_name for one in found}) == (4, {True})
-    assert await read(store, "Qwen/Qwen3", image="one") == found[0]
-    assert "/only/in/image" in found[2].problem
+async def test_what_has_no_files_is_unnamed_unless_its_id_is_stated(store, model):
+    for name in ("Qwen/Qwen3", "/only/in/image"):
+        assert (await read(store, model, name)).sources.unnamed == (name,)
+    assert (await read(store, model, option_file="/absent.yaml")).sources.unnamed == ("/absent.yaml",)
     stated = await read(store, model, stated="v1")
     assert await read(store, "Qwen/Qwen3", stated="v1") == stated != await read(store, model, stated="v2")
-    assert not stated.by_name
+    assert (stated.sources.unnamed, stated.sources.files) == ((), {})
+
+
+@pytest.mark.slow
+async def test_a_model_on_the_hub_is_named_by_the_commit_of_its_revision(store, tmp_path):
+    branches = tmp_path / "hub/models--Qwen--Qwen3/refs"
+    branches.mkdir(parents=True)
+
+    async def find(revision=""):
+        sources = (
+            await read(store, "Qwen/Qwen3", hub_cache=str(tmp_path / "hub"), revision=revision)
+        ).sources
+        return None if sources.unnamed else sources.whole_id({})
+
+    assert await find() is None
+    (branches / "main").write_text("a" * 40)
+    first = await find()
+    (branches / "main").write_text("b" * 40)
+    assert await find("v2") is None
+    (branches / "v2").write_text("a" * 40)
+    assert await find("v2") == first
+    assert len({None, first, await find(), await find("c" * 40)}) == 4
 
 
 @pytest.mark.parametrize("fault", ["link", "pipe", "slow", "user"])
-async def test_weights_that_cannot_be_read_share_nothing(store, model, monkeypatch, fault):
+async def test_weights_that_cannot_be_read_have_no_id(store, model, monkeypatch, fault):
     said = {"link": "lost.safetensors", "pipe": "Illegal seek", "slow": "took more than", "user": "no user"}
     if fault == "link":
         (model / "lost.safetensors").symlink_to("nowhere")
@@ -239,11 +309,6 @@ async def test_weights_that_cannot_be_read_share_nothing(store, model, monkeypat
     keys = KeyPlan(weights=(str(model),))
     found = await store.sample(keys, "no-such-user" if fault == "user" else None)
     assert (found.weights, said[fault] in found.problem) == ("", True), found
-    first, second = (
-        store.record_start_and_fill(unit(keys, IDENTITY_MARK), keys, WeightsIdentity(), "").argv
-        for _ in range(2)
-    )
-    assert first != second
 
 
 @pytest.mark.slow
@@ -253,7 +318,10 @@ async def test_the_files_are_read_with_the_rights_of_the_engine(store):
         Path(public).chmod(0o755)
         model = write_model(Path(public) / "m")
         assert await read(store, model, user="nobody") == await read(store, model)
+        files = (await read(store, model)).sources.files
         (model / SHARD).chmod(0o600)
+        with pytest.raises(HostError, match="Permission denied"):
+            await store.hasher.add_hashes(files, "nobody")
         assert "Permission denied" in (await read(store, model, user="nobody")).problem
 
 
@@ -264,21 +332,12 @@ def test_a_start_fills_in_the_identity_and_links_the_model(store, model, tmp_pat
     call = HttpCall(path="/l3", body={"config": json.dumps({"tag": IDENTITY_MARK})})
     with pytest.raises(UnitError, match="keys"):
         store.fill_call(spec, call)
-    seen = set()
-    for own, shared, options in (
-        ("a", "a", ""),
-        ("b", "b", ""),
-        ("a", "ab", ""),
-        ("b", "ab", ""),
-        ("a", "a", "o"),
-    ):
-        started = store.record_start_and_fill(
-            spec, keys, WeightsIdentity(weights_v2=own, shared_v2=shared, version=2), options
-        )
+    for identity in ("first", "second"):
+        store.record(spec, WeightsIdentity(in_keys=identity))
+        started = fill_identity(spec, keys, identity)
         (made,) = link.parent.iterdir()
-        assert (started.argv[1], made.readlink(), started.env) == (str(made), model, {"TAG": f"x{made.name}"})
+        assert (made.name, made.readlink()) == (identity, model)
+        assert (started.argv[1], started.env) == (str(made), {"TAG": f"x{identity}"})
         assert started.digest == spec.digest
         after_restart = IdentityStore(tmp_path, pytest.fail)
-        assert json.loads(after_restart.fill_call(spec, call).body["config"]) == {"tag": made.name}
-        seen.add(made.name)
-    assert len(seen) == 5
+        assert json.loads(after_restart.fill_call(spec, call).body["config"]) == {"tag": identity}

@@ -3,7 +3,7 @@
 import pytest
 
 from kvtierd.plan.engine import IDENTITY_MARK, EngineLaunch, KvInputs, Remarks
-from kvtierd.plan.engines.identity import plan_identity
+from kvtierd.plan.engines.identity import plan_identity, with_hub_cache
 from kvtierd.plan.model import UnitSpec
 from kvtierd.settings import EngineSettings
 from kvtierd.testing import engine_context
@@ -37,6 +37,38 @@ def test_a_possible_clash_is_named():
 def test_a_container_s_weights_are_read_where_the_host_has_them(inside, on_host):
     mounts = ("/nfs/v2:/root/.cache/tuned:ro", "/data/weights:/root/.cache")
     assert planned(inside, runner="docker", image="i", mounts=mounts)[0].weights == (on_host,)
+
+
+@pytest.mark.parametrize(
+    ("model", "settings", "may_be_in_image"),
+    [
+        ("/opt/m", {}, True),
+        ("/opt/m", {"mounts": ("/data:/other",)}, True),
+        ("/opt/m", {"mounts": ("/data:/opt",)}, False),
+        ("/opt/m", {"mounts": ("/data/config.json:/opt/m/config.json",)}, False),
+        ("/opt/m", {"docker_args": ("--mount", "source=weights,target=/opt")}, False),
+        ("/tmp/m", {}, False),
+    ],
+)
+def test_the_image_can_stand_only_for_a_path_that_no_mount_may_bring(model, settings, may_be_in_image):
+    assert planned(model, runner="docker", image="i", **settings)[0].image_paths == (model,) * may_be_in_image
+    assert planned(model)[0].image_paths == ()
+
+
+@pytest.mark.parametrize(
+    ("env", "settings", "cache"),
+    [
+        ({"HOME": "/home/u"}, {}, "/home/u/.cache/huggingface/hub"),
+        ({"HOME": "/home/u", "HF_HOME": "/hf"}, {}, "/hf/hub"),
+        ({"HF_HOME": "/hf", "HF_HUB_CACHE": "/cache"}, {}, "/cache"),
+        ({"HF_HOME": "/hf", "VLLM_USE_MODELSCOPE": "true"}, {}, ""),
+        ({"HF_HOME": "/hf"}, {"runner": "docker", "image": "i"}, ""),
+        ({"HF_HOME": "/hf"}, {"runner": "docker", "image": "i", "mounts": ("/data:/hf",)}, "/data/hub"),
+    ],
+)
+def test_the_hub_s_cache_is_the_one_that_the_engine_uses(env, settings, cache):
+    engine = EngineSettings(name="e", plugin="p", model="Qwen/Q", **settings)
+    assert with_hub_cache(planned("Qwen/Q", **settings)[0], engine, env).hub_cache == cache
 
 
 def test_another_stated_identity_needs_a_restart_only_where_it_is_in_the_keys():

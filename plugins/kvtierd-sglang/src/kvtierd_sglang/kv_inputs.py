@@ -12,7 +12,6 @@ from kvtierd_sglang.flags import SglangOptions
 from kvtierd_sglang.model_support import SINGLE_CACHE_FLAG
 
 # They change the numbers in a page, their order, or which rank has which.
-# Identities of version 1 count them too: a new flag needs a list of its own.
 _FLAGS: Final = (
     *("dtype", "kv-cache-dtype", "indexer-kv-cache-dtype", "qsa-indexer-dtype", "mamba-ssm-dtype"),
     *("quantization", "quantization-param-path", "modelopt-quant", "load-format", "revision"),
@@ -42,7 +41,7 @@ _IDENTITY_FLAGS: Final = (
 
 
 def kv_inputs(context: EngineContext, options: SglangOptions) -> KvInputs:
-    """Returns the inputs of the identity: model, adapters, release, and the flags and variables that change the KV.
+    """Returns the inputs of the identity: model, adapters, and the flags and variables that change the KV.
 
     The spelling of a flag makes no difference.
     """
@@ -69,7 +68,8 @@ def kv_inputs(context: EngineContext, options: SglangOptions) -> KvInputs:
         options=kv_options,
         option_file=option_file,
         file_options=_IDENTITY_FLAGS if option_file else (),
-        version_1=_select_weights_and_options(context, options),
+        revision=str(kv_options.get("revision", "")),
+        version_2_options=kv_options | {"release": (context.version or "").split(".")[:2]},
     )
 
 
@@ -80,10 +80,7 @@ def _is_absolute_path(value: object) -> bool:
 def _select_weights_and_options(
     context: EngineContext, options: SglangOptions
 ) -> tuple[tuple[str, ...], dict[str, Any]]:
-    """Returns the paths of model and adapters, and the options that change the KV, unless "auto" or false.
-
-    For the flags as written, this is what kvtierd 0.3 counts.
-    """
+    """Returns the paths of model and adapters, and the options that change the KV, unless "auto" or false."""
     kv_options = {
         name: value
         for name, value in options.flags.items()
@@ -94,10 +91,7 @@ def _select_weights_and_options(
         kv_options["dp-size"] = options.number("dp-size", "data-parallel-size", "dp")
     given = options.flags.get("lora-paths", [])
     adapters = sorted(map(_parse_adapter, given if isinstance(given, list) else [given]))
-    kv_options |= {
-        "adapters": [name for name, _ in adapters],
-        "release": (context.version or "").split(".")[:2],
-    }
+    kv_options["adapters"] = [name for name, _ in adapters]
     return (context.model, *(path for _, path in adapters)), kv_options
 
 

@@ -206,7 +206,7 @@ class VllmAscendDriver(VllmServer):
             *(("--kv-transfer-config=None",) if guard is not None and "config" in args_by_name else ()),
             *(("--kv-transfer-config", transfer.to_json()) if transfer else ()),
         )
-        separates_keys = IDENTITY_MARK in " ".join(argv) or not uses_pool_itself
+        separates_keys = guard is not None or IDENTITY_MARK in " ".join(argv) or not uses_pool_itself
         if has_path_in_keys and why_path_is_kept and not separates_keys:
             note_kept_path(context, why_path_is_kept, remarks)
         ports = {**placement.ports, **list_supervisor_ports(context)}
@@ -228,10 +228,12 @@ class VllmAscendDriver(VllmServer):
                 context, options, uses_pool=uses_pool_itself and workers > 0, is_guarded=guard is not None
             ),
             hazards=hazards,
-            cost_of_model_name=describe_cost_of_name(context, options) if uses_pool_itself else "",
+            cost_of_model_name=describe_cost_of_name(context, options, separates_keys=separates_keys)
+            if uses_pool_itself
+            else "",
             pool_support=support,
             patches=(guard,) if guard is not None else (),
-            kv_inputs=ascend_kv_inputs(context, options) if separates_keys else None,
+            kv_inputs=ascend_kv_inputs(context, form, options) if separates_keys else None,
             readiness=follower_readiness(placement, READY_SECONDS)
             if placement.headless
             else self.readiness(context),

@@ -8,12 +8,12 @@ from typing import Any, Final
 
 from kvtierd.plugin_api import IDENTITY_MARK, EngineContext, KvInputs
 from kvtierd_vllm.arguments import options_in_effect, with_canonical_names
+from kvtierd_vllm.forms import AscendForm
 from kvtierd_vllm.model_support import HYBRID_MANAGER_OFF
 from kvtierd_vllm.transfer import TransferOptions
 
 # They change the numbers in a block or their order. NAME.KEY is a key of a JSON option.
-# These are the ones that kvtierd 0.3 counts, and must stay as they are. Add new ones to _OPTIONS.
-_VERSION_1_OPTIONS: Final = frozenset(
+_OPTIONS: Final = frozenset(
     {
         *("dtype", "kv-cache-dtype", "kv-cache-dtype-skip-layers", "override-attention-dtype"),
         *("mamba-cache-dtype", "mamba-ssm-cache-dtype", "lora-dtype"),
@@ -24,12 +24,10 @@ _VERSION_1_OPTIONS: Final = frozenset(
         *("additional-config.enable_kv_nz", "additional-config.enable_kvpp"),
         *("additional-config.enable_sparse_c8", "additional-config.enable_sparse_li_c8"),
         "additional-config.enable_sparse_sfa_c8",
+        *("calculate-kv-scales", "default-mm-loras", "attention-config.indexer_kv_dtype"),
+        *("speculative-config.quantization", "speculative-config.revision"),
     }
 )
-_OPTIONS: Final = _VERSION_1_OPTIONS | {
-    *("calculate-kv-scales", "default-mm-loras", "attention-config.indexer_kv_dtype"),
-    *("speculative-config.quantization", "speculative-config.revision"),
-}
 # Where these name an absolute path, its files count in place of it.
 _PATH_OPTIONS: Final = frozenset({"default-mm-loras", "hf-config-path", "speculative-config.model"})
 _MAX_LENGTH: Final = "max-model-len"  # LongRoPE chooses the rotation of all positions by it
@@ -62,13 +60,35 @@ def kv_inputs(context: EngineContext) -> KvInputs:
     return _build_kv_inputs(context, lambda _: {})
 
 
-def ascend_kv_inputs(context: EngineContext, transfer: TransferOptions) -> KvInputs:
-    """Returns the inputs of the identity, with vllm-ascend's release and how blocks are split.
+def ascend_kv_inputs(context: EngineContext, form: AscendForm, transfer: TransferOptions) -> KvInputs:
+    """Returns the inputs of the identity, with how blocks are split and how their bytes are ordered.
 
     The split has a form that is equal on prefill and decode engines.
     """
-    inputs = _build_kv_inputs(context, lambda flat_args: _ascend_options(context, transfer, flat_args))
-    return inputs.model_copy(update={"options": inputs.options | _find_layer_grouping(context, transfer)})
+    inputs = _build_kv_inputs(context, lambda flat_args: _find_split(context, transfer, flat_args))
+    options = inputs.options | _find_layer_grouping(context, transfer)
+    shares_layer_memory = (
+        transfer.use_layerwise and "layerwise_num_shared_buffers" in transfer.store_options()
+    )
+    changes = {
+        "options": options | _find_byte_order(context, form, transfer),
+        "version_2_options": options | {"release": (context.version or "").split(".")[:2]},
+        "needs_pool": bool(shares_layer_memory),
+    }
+    return inputs.model_copy(update=changes)
+
+
+def _find_byte_order(context: EngineContext, form: AscendForm, transfer: TransferOptions) -> dict[str, Any]:
+    """Returns an entry if the connector may copy parts of a block, for which it orders an MLA block's bytes otherwise.
+
+    The block keeps its key and its size. Layer-wise copies always have that order, and keys of their own.
+    """
+    # A decode engine's option may be written under its former name.
+    by_former_name = transfer.consumer_is_to_put if context.role == "decode" else None
+    saves_decoded_tokens = transfer.store_options().get("save_decode_cache", by_former_name)
+    copies_parts = saves_decoded_tokens or transfer.discard_partial_chunks is False
+    has_two_orders = form.is_since_0_31 and not transfer.use_layerwise
+    return {"byte-order": "by component"} if copies_parts and has_two_orders else {}
 
 
 def _find_layer_grouping(context: EngineContext, transfer: TransferOptions) -> dict[str, Any]:
@@ -91,21 +111,17 @@ def _build_kv_inputs(
 
     Options set to "auto" are left out. An absolute path in one of ``_PATH_OPTIONS`` counts among the weights.
     """
-
-    def select(flat_args: dict[str, Any], names: frozenset[str]) -> tuple[tuple[str, ...], dict[str, Any]]:
-        """Returns the paths of model and adapters, and the named options with adapter names and further options."""
-        options = {
-            name: value
-            for name, value in flat_args.items()
-            if _is_option_listed(names, name) and value != "auto"
-        }
-        given = flat_args.get(_ADAPTERS, [])
-        adapters = sorted(map(_parse_adapter, given if isinstance(given, list) else [given]))
-        options["adapters"] = [name for name, _ in adapters]
-        return (context.model, *(path for _, path in adapters)), options | further_options(flat_args)
-
     flat_args = _flatten_args(_args_by_full_name(context))
-    weights, options = select(flat_args, _OPTIONS)
+    options = {
+        name: value
+        for name, value in flat_args.items()
+        if _is_option_listed(_OPTIONS, name) and value != "auto"
+    }
+    given = flat_args.get(_ADAPTERS, [])
+    adapters = sorted(map(_parse_adapter, given if isinstance(given, list) else [given]))
+    options["adapters"] = [name for name, _ in adapters]
+    options |= further_options(flat_args)
+    weights = (context.model, *(path for _, path in adapters))
     for name in sorted(options):
         if _is_option_listed(_PATH_OPTIONS, name) and _is_absolute_path(options[name]):
             weights += (options[name],)
@@ -120,7 +136,7 @@ def _build_kv_inputs(
         long_rope_options=max_length if option_file or _MAX_LENGTH in flat_args else {},
         option_file=option_file,
         file_options=_IDENTITY_OPTIONS if option_file else (),
-        version_1=select(_flatten_args(context.args), _VERSION_1_OPTIONS),
+        revision=str(options.get("revision", "")),
     )
 
 
@@ -146,10 +162,10 @@ def _args_by_full_name(context: EngineContext) -> dict[str, Any]:
     return args
 
 
-def _ascend_options(
+def _find_split(
     context: EngineContext, transfer: TransferOptions, flat_args: dict[str, Any]
 ) -> dict[str, Any]:
-    """Returns vllm-ascend's release and the parallel sizes that decide how blocks are split.
+    """Returns the parallel sizes that decide how blocks are split.
 
     A decode engine gets the prefill side's sizes. ``store_tp_size``, if set, replaces all sizes.
     """
@@ -163,8 +179,7 @@ def _ascend_options(
             split["pipeline-parallel-size"] = str(transfer.prefill_pp_size or 1)
     if store_tp_size := _store_tp_size(transfer):  # its blocks fit any tensor parallelism
         split = {"store-tp-size": str(store_tp_size)}
-    release = (context.version or "").split(".")[:2]
-    return {**split, "release": release}
+    return split
 
 
 def with_identity(transfer: TransferOptions) -> TransferOptions:

@@ -1,7 +1,7 @@
 """Chooses the path under which vllm-ascend gets its model.
 
 The connector's keys have the last part of that path and nothing else that could name the weights. So the engine gets a
-link that ends in their identity, unless something in it needs the real path.
+link that ends in their identity, unless something in it needs the real path. Then only the guard can add the identity.
 """
 
 from __future__ import annotations

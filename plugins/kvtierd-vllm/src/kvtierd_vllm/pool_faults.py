@@ -149,12 +149,12 @@ def _has_early_copies(options: TransferOptions) -> bool:
     return False
 
 
-def describe_cost_of_name(context: EngineContext, options: TransferOptions) -> str:
+def describe_cost_of_name(context: EngineContext, options: TransferOptions, *, separates_keys: bool) -> str:
     """Returns what the engine loses because its model is a hub's name, whose config.json is not read; "" if nothing."""
     if context.model.startswith("/"):
         return ""
     if not (_is_set_up_by_name(context, options) and _skips_saves_after_hit(context, options)):
-        return "its keys have only the last part of that name"
+        return "" if separates_keys else "its keys have only the last part of that name"
     guess = "hybrid attention" if context.model_cache.is_hybrid else "any kind of attention"
     return f"it is set up for {guess}, so a growing dialogue may hit only on its first turn"
 

@@ -1,6 +1,7 @@
 """Stands between the connector and MemCache, where every version's loads and saves pass.
 
-Until a half of the guard opens it, every lookup of this process misses and every save is dropped.
+Until a half of the guard opens it and the identity of the weights is known, every lookup of this process misses and
+every save is dropped.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ from types import ModuleType
 from typing import Any, Final, NamedTuple, Protocol
 
 from . import report
+from .identity import KEYED_METHOD, Identity
 
 LEASE_SECONDS: Final = 10.0  # after that, MemCache may give the memory of a copy to another key
 
@@ -68,12 +70,14 @@ class PoolAccess:
     Attributes:
         allows_lookups: A half of the guard is in effect in this process.
         supervisor: Without one, nothing is saved.
+        identity: Names the weights in each key.
         is_used: The connector has made its store from the guarded class.
     """
 
     def __init__(self) -> None:
         self.allows_lookups = False
         self.supervisor: Supervisor | None = None
+        self.identity = Identity()
         self.is_used = False
         self._thread = threading.local()
         # A layer-wise copy has its lease from an earlier call.
@@ -84,6 +88,8 @@ class PoolAccess:
 
     def guard_class(self, store_class: Any) -> Any:
         """Returns a subclass of MemCache's store whose calls pass this object."""
+        keyed_methods = filter(KEYED_METHOD.fullmatch, dir(store_class))
+        store_class = _subclass(store_class, dict.fromkeys(keyed_methods, self.identity.call_with_full_keys))
         wrappers: dict[str, Callable[..., Any]] = {
             "init": self._initialise,
             "is_exist": self._look_up_one,
@@ -97,12 +103,7 @@ class PoolAccess:
         }
         wrappers |= dict.fromkeys(filter(_LOAD_METHOD.fullmatch, dir(store_class)), self._load)
         wrappers |= dict.fromkeys(filter(_SAVE_METHOD.fullmatch, dir(store_class)), self._save)
-        methods = {
-            name: _as_method(getattr(store_class, name), wrapper)
-            for name, wrapper in wrappers.items()
-            if hasattr(store_class, name)
-        }
-        return type(store_class.__name__, (store_class,), methods)
+        return _subclass(store_class, wrappers)
 
     @contextlib.contextmanager
     def preparing_loads(self) -> Iterator[None]:
@@ -122,8 +123,11 @@ class PoolAccess:
     def _preparation(self) -> _Preparation | None:
         return getattr(self._thread, "preparation", None)
 
+    def _may_look_up(self) -> bool:
+        return self.allows_lookups and self.identity.is_known()
+
     def _may_save(self) -> bool:
-        return self.supervisor is not None and self.supervisor.may_save()
+        return self.supervisor is not None and self.supervisor.may_save() and self.identity.is_in_force()
 
     def _note_failed_load(self) -> None:
         if self.supervisor is not None:
@@ -136,16 +140,16 @@ class PoolAccess:
     # -- lookups
 
     def _look_up_one(self, look_up: Any, key: str) -> Any:
-        return look_up(key) if self.allows_lookups else 0
+        return look_up(key) if self._may_look_up() else 0
 
     def _look_up(self, look_up: Any, keys: Sequence[str]) -> list[int]:
         """An error counts as a miss here and in ``_locate``. A layer-wise connector would end the engine."""
-        codes = look_up(keys) if self.allows_lookups else ()
+        codes = look_up(keys) if self._may_look_up() else ()
         found = {key for key, code in zip(keys, codes or (), strict=False) if code == 1}
         return [int(key in found) for key in keys]
 
     def _locate(self, locate: Any, keys: Sequence[str], *arguments: Any, **named: Any) -> list[Any]:
-        places = locate(keys, *arguments, **named) if self.allows_lookups else ()
+        places = locate(keys, *arguments, **named) if self._may_look_up() else ()
         found = {
             key: place for key, place in zip(keys, places or (), strict=False) if place and place.size() > 0
         }
@@ -277,6 +281,16 @@ class _ImportWatcher:
 
 def _guard_module(module: Any) -> None:
     module.DistributedObjectStore = access.guard_class(module.DistributedObjectStore)
+
+
+def _subclass(store_class: Any, wrappers: dict[str, Callable[..., Any]]) -> Any:
+    """Returns a subclass in which these wrappers take the calls of the methods that the store has."""
+    methods = {
+        name: _as_method(getattr(store_class, name), wrapper)
+        for name, wrapper in wrappers.items()
+        if hasattr(store_class, name)
+    }
+    return type(store_class.__name__, (store_class,), methods)
 
 
 def _as_method(real: Any, wrapper: Callable[..., Any]) -> Callable[..., Any]:
