@@ -10,6 +10,7 @@ from kvtierd.base.state_formats import L3_DETACHED
 
 OPERATOR = "an operator"
 POLICY = "the policy"
+HIT_PROOF = "the proof of its hits"
 WEIGHTS_GUARD = "the guard against replaced weights"  # such an L3 cannot be attached again
 WEIGHTS_HASH = "the hash of its weights"  # the engine was started without L3, and gets it when that is done
 
