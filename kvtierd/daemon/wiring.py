@@ -160,7 +160,9 @@ class Wiring:
         probes = EngineProbes(self._find_driver)
         self.proof = GenerationProof(probes, self._warn_of_embedding_with_pool)
         self.loads = LoadCheck(node, identities, self._report_wrong_blocks)
-        self.identity = IdentityController(node, identities, self.loads, self.starts.old_key_plan)
+        self.identity = IdentityController(
+            node, identities, self.loads, self._attach_l3, self.starts.old_key_plan
+        )
         self.engines = engines = EngineMonitor(
             node, pool, probes, lambda: self.healer.incidents.open, self._without_proofs
         )
@@ -607,7 +609,8 @@ class Wiring:
 
     def _why_proof_waits(self, unit_id: str) -> str:
         """Returns why the pool would give the engine's probes no hit now, or ""."""
-        del unit_id
+        if self.identity.is_pending(unit_id):
+            return "its weights are being hashed"
         if self.healer.incidents.open:
             return "wrong blocks are being removed"
         pool_view = self.pool.pool_view
@@ -631,6 +634,10 @@ class Wiring:
         # In this order: only a generated token shows that the weights have been loaded.
         why = await self.proof.check(spec, process)
         return why or self.loads.check_readiness(spec, process.instance, self.multi_host.other_parts(spec.id))
+
+    async def _attach_l3(self, unit_id: str, wait_seconds: float) -> None:
+        """Attaches the L3 of an engine that was started before its weights were hashed. Raises ``UnitError``."""
+        await self.l3.switch(unit_id, on=True, wait_seconds=wait_seconds, by="kvtierd")
 
     def _report_wrong_blocks(self, unit_id: str, load: UnprovenLoad, why: str) -> None:
         """Tells the healer that the engine's weights changed while they were loaded."""

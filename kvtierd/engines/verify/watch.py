@@ -28,7 +28,7 @@ from kvtierd.engines.verify.proof_filter import ProofFilter
 from kvtierd.engines.verify.prover import ProofFinding
 from kvtierd.errors import UnitError
 from kvtierd.node.state import Node
-from kvtierd.node.stores.detached_engines import HIT_PROOF
+from kvtierd.node.stores.detached_engines import HIT_PROOF, WEIGHTS_HASH
 from kvtierd.node.stores.hit_proofs import ProofRecord, ProofVerdict
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.model import NodePlan, UnitSpec
@@ -166,7 +166,9 @@ class HitProofWatch:
             return "[policy] prove_hits is off"
         if spec.talk is None or spec.talk.base_url is None or spec.plugin not in node.plugins.drivers:
             return "it takes no requests here"
-        if node.guards.why_no_pool(spec.id, instance) or node.detached.is_detached(spec.id, instance):
+        is_detached = node.detached.is_detached(spec.id, instance)
+        gets_pool_later = node.detached.detached_by(spec.id) == WEIGHTS_HASH
+        if node.guards.why_no_pool(spec.id, instance) or (is_detached and not gets_pool_later):
             return "it has no pool"
         if _is_decode_engine(spec) and not self.probe_field(spec.id):
             return "a decode engine gets its KV from a prefill engine"

@@ -12,6 +12,7 @@ OPERATOR = "an operator"
 POLICY = "the policy"
 HIT_PROOF = "the proof of its hits"
 WEIGHTS_GUARD = "the guard against replaced weights"  # such an L3 cannot be attached again
+WEIGHTS_HASH = "the hash of its weights"  # the engine was started without L3, and gets it when that is done
 
 
 class DetachedEngines:
@@ -31,7 +32,7 @@ class DetachedEngines:
         return unit_id in self._detached and self._detached[unit_id][0] == instance
 
     def detached_by(self, unit_id: str) -> str:
-        """Returns who detached the engine's L3: ``OPERATOR`` (also without an entry), or another of the names above."""
+        """Returns who detached the engine's L3: one of the names above, and ``OPERATOR`` without an entry."""
         return self._detached[unit_id][1] if unit_id in self._detached else OPERATOR
 
     def set_detached(self, unit_id: str, instance: str | None, by: str = OPERATOR) -> None:
