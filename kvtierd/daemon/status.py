@@ -134,7 +134,10 @@ def hit_proof_messages(node: Node, views: Sequence[UnitView]) -> dict[str, pb.Hi
     messages = {}
     for view in views:
         record = node.proofs.records.get(view.id)
-        if record is not None and view.pid is not None and (view.started or not record.is_pending):
+        if record is None:
+            continue
+        is_running = view.pid is not None and (view.started or not record.is_pending)
+        if is_running or node.supervisor.is_suspended(view.id):  # which its conviction has stopped
             messages[view.id] = pb.HitProof(
                 verdict=record.verdict,
                 detail=record.detail,

@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.cluster.peers.facts import EnginePart
 from kvtierd.engines.parts import EngineParts, PartState
+from kvtierd.engines.verify.convictions import Remedy, choose_remedy
 from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.plan.engine import EngineDriver
@@ -33,6 +34,7 @@ from kvtierd.units.views import StartPrecondition, UnitView
 
 JOIN_SECONDS = 10.0  # two samples of the pool's clients
 PROBLEM_SOURCE = "pool"
+WRONG_HITS = "its hits were wrong"
 
 
 class PoolUse(enum.Enum):
@@ -127,6 +129,8 @@ class PoolWait:
         After the time limit, an engine that has no L3 or joins by itself gets ``None``. Any other engine waits until
         ``update_units`` turns its L3 off, or without limit if it needs the pool.
         """
+        if choose_remedy(self._node, spec) is Remedy.STOP:
+            return WRONG_HITS  # in a new daemon's first round, the unit is not suspended yet
         why = self._why_no_pool(spec, views) or self._why_no_pool_elsewhere(spec)
         plan = self._node.plan
         # ``awaits_pool`` marks the variant with L3 off that ``without_pool`` makes. Its wait is already over.
@@ -191,7 +195,9 @@ class PoolWait:
         use = self._pool_use_of(spec)
         others = self._other_parts(spec)
         runs_with_l3_off = use is PoolUse.L3_OFF
-        is_convicted = node.proofs.must_run_without_pool(spec) and not self._remote_head_node(spec)
+        remedy = choose_remedy(node, spec)
+        node.supervisor.set_suspended(spec.id, WRONG_HITS if remedy is Remedy.STOP else "")
+        is_convicted = remedy is Remedy.RESTART
         view = node.view(spec.id) if others or is_convicted or use is not PoolUse.USUAL else None
         if view is None:
             node.supervisor.set_problem(spec.id, PROBLEM_SOURCE, None)
@@ -230,18 +236,11 @@ class PoolWait:
         """Returns the specification with L3 off for an engine whose hits were wrong, and has it restarted with that."""
         node = self._node
         node.supervisor.set_problem(spec.id, PROBLEM_SOURCE, None)  # the proof reports it
-        if why_needs_pool(spec, node.settings, self._find_driver(spec)):
-            return spec
         wait = self._waits[spec.id]
         is_queued = wait.restart is not None and wait.restart.is_pending
         if view.pid and not runs_with_l3_off and not is_queued:
             restart = Restart(
-                spec.id,
-                "recovery",
-                "its hits were wrong",
-                drain=False,
-                target=RestartTarget.RUNNING,
-                urgent=True,
+                spec.id, "recovery", WRONG_HITS, drain=False, target=RestartTarget.RUNNING, urgent=True
             )
             wait.restart = node.queue_restart(restart)
         return without_pool(spec, self._find_driver(spec), plan.files)

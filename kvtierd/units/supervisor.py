@@ -349,7 +349,7 @@ class Supervisor:
         self._wake.set()
 
     def set_suspended(self, unit_id: str, why: str) -> None:
-        """Keeps a unit stopped while this node does not need it; an empty reason resumes it."""
+        """Keeps a unit stopped while it is not needed or would do harm; an empty reason resumes it."""
         managed = self._units.get(unit_id)
         if managed is not None and managed.suspended != why:
             managed.suspended = why

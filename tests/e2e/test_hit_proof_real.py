@@ -99,6 +99,15 @@ def test_wrong_hits_cost_the_pool_until_an_operator_overrules(tmp_path, l3_switc
 
 
 @pytest.mark.cluster
+def test_a_busy_engine_whose_l3_cannot_be_detached_is_restarted_without_it(tmp_path):
+    refusing = {"engine": {"ref": {"env": {"REFUSE_DETACH": "1"}}}}
+    with RealNode(TINY, wrong_engine(tmp_path / "wrong", l3_switch=True), refusing, wait=False) as node:
+        wait_until_it_serves_without_pool(node)
+        assert node.unit("engine-ref").restarts == 1
+        assert is_second_answer_right(node)
+
+
+@pytest.mark.cluster
 def test_probes_that_end_an_engine_do_not_keep_it_down(tmp_path):
     ending = {"engine": {"ref": {"env": {"END_AT_LOAD": "1"}}}}
     with RealNode(TINY, wrong_engine(tmp_path / "wrong"), ending, wait=False) as node:

@@ -121,6 +121,11 @@ def test_the_probes_of_idle_ranks_are_not_counted_as_requests(lab: ConnectorLab)
 
 
 @each_engine
+def test_the_proof_after_the_start_reaches_both_ranks(lab: ConnectorLab, name: str) -> None:
+    assert lab[name].unit.hit_proof.verdict == "right", lab[name].unit.hit_proof
+
+
+@each_engine
 def test_verify_keeps_to_one_rank_and_another_gets_the_prompt_from_the_pool(
     lab: ConnectorLab, name: str
 ) -> None:

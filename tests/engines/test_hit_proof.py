@@ -102,6 +102,27 @@ def test_loads_after_the_forward_pass_are_found_before_a_client_meets_them(refer
         assert not all(is_right(suspect, reference, tokens) for tokens in prompts), "the control"
 
 
+def test_an_engine_whose_layers_share_memory_is_restarted_without_the_pool(reference):
+    """Its running requests depend on the pool, so closing that would not do."""
+    sharing = {
+        "args": {"kv-transfer": {"layerwise_num_shared_buffers": 1, "layerwise_independent_layers": []}}
+    }
+    wanted = [Wanted("shared", "layer", settings=sharing)]
+    with ConnectorLab(wanted, {"policy": {"prove_every": "10s"}}) as lab:
+        engine = lab["shared"]
+        assert engine.unit.hit_proof.verdict == "right", engine.unit.hit_proof
+        tokens = stored_prompt(engine, reference)
+        spoil_pool(lab)
+        assert not is_right(engine, reference, tokens), "the control"
+
+        def has_lost_pool():
+            is_said = "serves without the pool" in str(lab.node.status().problems)
+            return is_said and engine.unit.state == "ready"
+
+        wait_until(has_lost_pool, READY_SECONDS, lab.node.describe, POLL_SECONDS)
+        assert ask_right(engine, reference, tokens).pool_tokens == 0
+
+
 def test_a_wrong_sglang_is_restarted_without_the_pool(reference):
     lab = LabOfSuspects([Wanted("sglang", "sglang")])
     engine = lab["sglang"]

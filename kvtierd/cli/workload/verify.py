@@ -36,9 +36,8 @@ if TYPE_CHECKING:
     from kvtierd.engines.verify.steps import Proof, ProofOptions
 
 PLANNING_SECONDS = 300.0
-QUIET_SECONDS = (
-    30.0  # the longest wait for a pause of saves, which lasts up to 10 s, and for kvtierd's own proof
-)
+# The longest wait for a pause of saves, which lasts up to 10 s, and for kvtierd's own proof.
+QUIET_SECONDS = 30.0
 # A label for the name of every step that ``kvtierd.engines.verify.steps`` records.
 _STEP_LABELS = {
     "cold": "first: computed",

@@ -2,7 +2,7 @@
 
 Nobody knows how an NPU rounds, so no distance is wrong in itself. One counts only if it is far above the *noise*, which
 is the distance between answers that went the same way, and not negligible beside the distance to another prompt's
-answer. It must also show with each of several prompts. docs/design/hit-proof.md gives the reasons for the numbers.
+answer. It must also show with most of several prompts. docs/design/hit-proof.md gives the reasons for the numbers.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 CANDIDATES: Final = 5
 PROMPTS_TO_CONVICT: Final = 3
+MAX_PROMPTS: Final = 5
 NOISE_FACTOR: Final = 4.0
 MIN_DISTANCE: Final = 0.05
 # Shares of the other prompt's distance. Two hits of one length compute the same tokens, and so round alike.
@@ -138,18 +139,22 @@ def judge(samples: Sequence[PromptSample]) -> Judgement:
         exceeds(value, is_same_work=sample.is_same_work)
         for value, sample in zip(of_pool, samples, strict=True)
     ]
-    would_see_wrong_blocks = other > least_limit
-    if would_see_wrong_blocks and not any(is_l1_off + is_pool_off):
-        return Judgement(HitOutcome.RIGHT, f"hits differ by at most {max(of_l1 + of_pool):.2f}; {scale}")
-    if len(samples) < PROMPTS_TO_CONVICT:
-        return Judgement(HitOutcome.NEEDS_ANOTHER_PROMPT, "")
-    if all(is_l1_off):
+    if sum(is_l1_off) >= PROMPTS_TO_CONVICT:
         evidence = f"hits from L1 differ from the computed answers by {_list_distances(of_l1)}; {scale}"
         return Judgement(HitOutcome.L1_IS_WRONG, evidence)
-    if all(is_pool_off):
+    if sum(is_pool_off) >= PROMPTS_TO_CONVICT:
         evidence = f"hits from the pool differ from the right answers by {_list_distances(of_pool)}; {scale}"
         return Judgement(HitOutcome.POOL_IS_WRONG, evidence)
     worst = list(map(max, of_l1, of_pool))
+    is_any_off = any(is_l1_off + is_pool_off)
+    has_all_prompts = len(samples) >= (MAX_PROMPTS if is_any_off else PROMPTS_TO_CONVICT)
+    would_see_wrong_blocks = other > least_limit
+    # Between the noise and the limit, one prompt may be a wrong hit that happens to change little.
+    is_within_noise = max(worst) <= least_limit
+    if would_see_wrong_blocks and not is_any_off and (is_within_noise or has_all_prompts):
+        return Judgement(HitOutcome.RIGHT, f"hits differ by at most {max(worst):.2f}; {scale}")
+    if not has_all_prompts:
+        return Judgement(HitOutcome.NEEDS_ANOTHER_PROMPT, "")
     return Judgement(HitOutcome.UNDECIDED, f"hits differ by {_list_distances(worst)}; {scale}")
 
 

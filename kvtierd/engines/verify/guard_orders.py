@@ -1,4 +1,4 @@
-"""Tells the engines' guards whether clients get the pool, and which key probes have. See ``EnginePatch.guards_pool``."""
+"""Tells the engines' guards whether clients get the pool, and which key probes have. See docs/design/hit-proof.md."""
 
 from __future__ import annotations
 
@@ -45,9 +45,6 @@ class GuardOrders:
     def last_of(self, unit_id: str) -> Orders | None:
         """Returns what this daemon has last written for the unit."""
         return self._written.get(unit_id)
-
-    def forget(self, unit_id: str) -> None:
-        self._written.pop(unit_id, None)
 
     def give(self, spec: UnitSpec, orders: Orders) -> None:
         """Writes the orders if they have changed. After a failure, the next call tries again."""

@@ -68,16 +68,12 @@ async def find_wrong_own_blocks(subject: EngineUnderTest, saved: tuple[int, int]
     return f"blocks that it saved earlier have gone wrong: {judgement.evidence}"
 
 
-async def compare_foreign_blocks(
-    subject: EngineUnderTest, node: str, peer: ProofFacts, rank_offset: int
-) -> str | None:
+async def compare_foreign_blocks(subject: EngineUnderTest, peer: ProofFacts, rank_offset: int) -> str | None:
     """Returns how the blocks of another host's proof differ, or "". ``None``: they give no hit here."""
     judgement = await _judge_saved_prompts(subject, peer.seed, peer.length, rank_offset)
     if judgement is None or judgement.outcome is HitOutcome.UNDECIDED:
         return None
-    if judgement.outcome is HitOutcome.RIGHT:
-        return ""
-    return f"blocks that {peer.unit} on {node} has saved: {judgement.evidence}"
+    return "" if judgement.outcome is HitOutcome.RIGHT else judgement.evidence
 
 
 async def _judge_saved_prompts(

@@ -414,9 +414,8 @@ class _Verification:
                 break
             self._say(f"L3 gave back {restored.tokens.l3 or 0} of {wanted_tokens} tokens: once more")
             self._note_miss()
-            if (
-                self._subject.probe_key
-            ):  # a probe of the pool saves nothing, and the first save may have been dropped
+            if self._subject.probe_key:
+                # A probe of the pool saves nothing, and the first save may have been dropped.
                 await self._asker.ask(random_prompt(self._seed, self._length), Route.L1, self._main_rank)
             remembered_seconds = (self._miss_forgotten_at or 0.0) - time.monotonic()
             if remembered_seconds > 0:

@@ -1,4 +1,4 @@
-"""Proves each engine's hits after its start and now and then, and takes the pool from one whose hits are wrong.
+"""Proves each engine's hits after its start and now and then. ``convictions`` acts on hits that are wrong.
 
 A guard withholds the pool from clients until the first proof has ended. Any other engine is flushed for it, so it gets
 only that one, and the gateway waits a moment for it. The head of a multi-host engine proves for all its parts.
@@ -15,32 +15,35 @@ from typing import Final
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.foreign import describe_exception
-from kvtierd.base.sanitize import sanitize
-from kvtierd.base.tasks import Job, suppress_and_log
+from kvtierd.base.tasks import Job
 from kvtierd.base.wording import unit_name
+from kvtierd.cluster.peers.events import sanitize_line
 from kvtierd.cluster.peers.facts import ProofFacts
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.verify import prover
 from kvtierd.engines.verify.asking import Asker
+from kvtierd.engines.verify.convictions import Convictions, Remedy, can_close_pool, choose_remedy
 from kvtierd.engines.verify.engine_under_test import EngineUnderTest, describe_unit
 from kvtierd.engines.verify.guard_orders import GuardOrders, Orders, digest_of_key, end_of_withholding
+from kvtierd.engines.verify.peer_proofs import (
+    describe_for_peers,
+    find_head_node,
+    find_head_proof,
+    list_foreign_proofs,
+)
 from kvtierd.engines.verify.proof_filter import ProofFilter
 from kvtierd.engines.verify.prover import ProofFinding
 from kvtierd.errors import UnitError
 from kvtierd.node.state import Node
-from kvtierd.node.stores.detached_engines import HIT_PROOF, WEIGHTS_HASH
+from kvtierd.node.stores.detached_engines import WEIGHTS_HASH
 from kvtierd.node.stores.hit_proofs import ProofRecord, ProofVerdict
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.model import NodePlan, UnitSpec
 
 GATEWAY_WAIT_SECONDS: Final = 10.0
 RETRY_SECONDS: Final = 60.0  # after a first proof that has not decided
-DETACH_WAIT_SECONDS: Final = 60.0  # for a moment without requests
-PEER_FACTS_MAX_AGE_SECONDS: Final = 30.0
 MAX_UNFINISHED_PROOFS: Final = 2
-MAX_DETAIL_CHARS: Final = 400
 _KEY_BYTES: Final = 16
-_DETACH_RETRY_SECONDS: Final = 5.0
 
 
 @dataclasses.dataclass
@@ -51,7 +54,6 @@ class _Run:
     job: Job
     due_seconds: float = 0.0
     first_began_seconds: float | None = None
-    detach_seconds: float = 0.0
     proofs: int = 0
 
 
@@ -67,9 +69,8 @@ class HitProofWatch:
         self, node: Node, l3: L3Control, why_wait: Callable[[str], str], heal: Callable[[str], None]
     ) -> None:
         self._node = node
-        self._l3 = l3
         self._why_wait = why_wait
-        self._heal = heal
+        self._convictions = Convictions(node, l3, heal)
         self._orders = GuardOrders(node.state_dir)
         self._runs: dict[str, _Run] = {}
         self._announced: tuple[ProofFacts, ...] = ()
@@ -91,7 +92,7 @@ class HitProofWatch:
                 unfinished_proofs=last.unfinished_proofs if has_same_settings else 0,
             )
             self._give_orders(spec, is_starting=True)
-        elif spec.awaits_pool and has_same_settings and last.verdict is ProofVerdict.WRONG:
+        elif spec.awaits_pool and has_same_settings and last.is_wrong:
             proofs.records[spec.id] = last.model_copy(update={"probe_counts": {}})
         proofs.save()
 
@@ -117,14 +118,14 @@ class HitProofWatch:
         if view is None or view.pid is None:
             self._run_of(spec.id).job.cancel()
             return
-        if self._head_node(spec):
+        if find_head_node(self._node, spec):
             self._follow_head(spec)
         elif view.started:
             self._start_due_proof(spec)
         # Before the healing, which relies on the engine's saving nothing more.
         self._give_orders(spec)
-        if node.proofs.why_convicted(spec.id):
-            self._carry_out_conviction(spec)
+        if node.proofs.records[spec.id].is_wrong:
+            self._convictions.carry_out(spec)
 
     def _start_due_proof(self, spec: UnitSpec) -> None:
         node = self._node
@@ -154,7 +155,7 @@ class HitProofWatch:
     def _is_repetition_due(self, spec: UnitSpec, record: ProofRecord, run: _Run) -> bool:
         node = self._node
         may_repeat = node.paused is None and bool(self.probe_field(spec.id))
-        if not may_repeat or record.verdict is ProofVerdict.WRONG or monotonic_seconds() < run.due_seconds:
+        if not may_repeat or record.is_wrong or monotonic_seconds() < run.due_seconds:
             return False
         return not (self._why_not_needed(spec) or self._why_wait(spec.id))
 
@@ -186,10 +187,12 @@ class HitProofWatch:
         return self._runs[unit_id]
 
     def _forget_run(self, unit_id: str) -> None:
+        self._convictions.forget(unit_id)
         if run := self._runs.pop(unit_id, None):
             run.job.cancel()
 
     def cancel(self) -> None:
+        self._convictions.cancel()
         for run in self._runs.values():
             run.job.cancel()
 
@@ -241,23 +244,31 @@ class HitProofWatch:
         """Checks the blocks of the last proof, those of another host, and new ones. ``number`` chooses rank and host."""
         if record.saved and (evidence := await prover.find_wrong_own_blocks(subject, record.saved, number)):
             return ProofFinding(ProofVerdict.WRONG, evidence)
-        peers = [] if record.is_pending else self._list_foreign_proofs(subject.spec)
-        if peers:
-            difference = await prover.compare_foreign_blocks(subject, *peers[number % len(peers)], number)
-            if difference is not None:
-                self._node.proofs.update(subject.spec.id, foreign_difference=_clean(difference))
+        if not record.is_pending:
+            await self._compare_with_other_host(subject, number)
         return await prover.prove_new_blocks(subject, number)
+
+    async def _compare_with_other_host(self, subject: EngineUnderTest, number: int) -> None:
+        peers = list(list_foreign_proofs(self._node, subject.spec).items())
+        if not peers:
+            return
+        peer, proof = peers[number % len(peers)]
+        evidence = await prover.compare_foreign_blocks(subject, proof, number)
+        if evidence is not None:
+            known = self._node.proofs.records[subject.spec.id].foreign_evidence
+            self._node.proofs.update(subject.spec.id, foreign_evidence=known | {peer: evidence})
 
     def _record(self, unit_id: str, finding: ProofFinding) -> None:
         node = self._node
         earlier = node.proofs.records[unit_id]
         verdict = finding.verdict
+        detail = sanitize_line(finding.detail)  # it may quote the engine
         if verdict is ProofVerdict.WRONG and earlier.is_overruled:
             verdict = ProofVerdict.OVERRULED
         node.proofs.update(
             unit_id,
             verdict=verdict,
-            detail=_clean(finding.detail),
+            detail=detail,
             at_unix_seconds=unix_seconds(),
             saved=finding.saved,
             is_healed=False,
@@ -265,8 +276,7 @@ class HitProofWatch:
             was_open=earlier.was_open or verdict is not ProofVerdict.WRONG,
         )
         if verdict is ProofVerdict.WRONG:
-            text = f"it loses the pool, since {_clean(finding.detail)}"
-            node.events.add("error", "engine.wrong-hits", text, unit=unit_id)
+            node.events.add("error", "engine.wrong-hits", f"it loses the pool, since {detail}", unit=unit_id)
 
     # -- what follows from a verdict
 
@@ -279,41 +289,17 @@ class HitProofWatch:
         last = self._orders.last_of(spec.id)
         # Also for a new daemon, which does not know how long the last one was away.
         has_waited_in_vain = last is None or last.withhold_until_unix_seconds < unix_seconds()
-        needs_pool = node.guards.report_of(spec.id).needs_pool
-        if record.is_pending and not is_starting and (has_waited_in_vain or needs_pool):
+        if record.is_pending and not is_starting and (has_waited_in_vain or not can_close_pool(spec)):
             node.proofs.update(spec.id, was_open=True)
         key_digest = digest_of_key(record.probe_key)
         withholds = record.is_pending and node.settings.policy.prove_hits and not record.is_overruled
-        if self._head_node(spec):
-            head = self._find_head_proof(spec)
+        if find_head_node(self._node, spec):
+            head = find_head_proof(self._node, spec)
             if head is None and not is_starting:
                 return  # the last orders run out by themselves
             key_digest = head.key_digest if head else ""
         until = end_of_withholding(unix_seconds()) if withholds else 0.0
-        self._orders.give(spec, Orders(key_digest, record.verdict is ProofVerdict.WRONG, until))
-
-    def _carry_out_conviction(self, spec: UnitSpec) -> None:
-        """Has the caches healed if clients had the pool, and detaches an L3 that can be. ``PoolWait`` restarts the rest."""
-        node = self._node
-        record = node.proofs.records[spec.id]
-        if not record.is_healed:
-            if record.was_open:
-                self._heal(spec.id)
-            node.proofs.update(spec.id, is_healed=True)
-        run = self._run_of(spec.id)
-        can_detach = spec.talk is not None and bool(spec.talk.l3_detach)
-        if can_detach and self._still_has_pool(spec) and monotonic_seconds() >= run.detach_seconds:
-            run.job.start(self._detach, spec, run)
-
-    async def _detach(self, spec: UnitSpec, run: _Run) -> None:
-        with suppress_and_log(f"detach the L3 of {spec.id}", UnitError):  # it has added an event
-            await self._l3.switch(spec.id, on=False, wait_seconds=DETACH_WAIT_SECONDS, by=HIT_PROOF)
-        run.detach_seconds = monotonic_seconds() + _DETACH_RETRY_SECONDS
-
-    def _still_has_pool(self, spec: UnitSpec) -> bool:
-        """Returns whether a convicted engine's clients can still get hits from the pool."""
-        is_detached = self._node.detached.is_detached(spec.id, self._node.supervisor.instance(spec.id))
-        return spec.uses_pool and spec.pool_guard is None and not is_detached
+        self._orders.give(spec, Orders(key_digest, record.is_wrong, until))
 
     def overrule(self, unit_id: str) -> str:
         """Lifts a conviction, until the engine's settings change. Returns what follows; "" if there was none."""
@@ -322,16 +308,19 @@ class HitProofWatch:
         if planned is None or not node.proofs.why_convicted(unit_id):
             return ""
         spec = node.supervisor.running_spec(planned)
-        if head := self._head_node(spec):
+        if head := find_head_node(self._node, spec):
             raise UnitError(
                 f"the head of {unit_id} decides that", hint=f"run this on {head}", code="engine.not-head"
             )
-        self._run_of(unit_id).job.cancel()
+        if choose_remedy(node, planned) is Remedy.STOP:
+            effect = "it is started with the pool"
+        else:
+            effect = "it is restarted with the pool" if spec.awaits_pool else "it has the pool again"
+        self._convictions.forget(unit_id)
         node.proofs.update(unit_id, verdict=ProofVerdict.OVERRULED, is_overruled=True, was_open=True)
         self._give_orders(spec)
         node.proofs.save()
         node.supervisor.wake()
-        effect = "it is restarted with the pool" if spec.awaits_pool else "it has the pool again"
         node.events.add(
             "warning", "engine.proof-overruled", f"its proof is overruled: {effect}", unit=unit_id
         )
@@ -341,29 +330,14 @@ class HitProofWatch:
 
     def local_facts(self) -> tuple[ProofFacts, ...]:
         """Returns the proofs of the engines that take requests here, for the heartbeats."""
-        facts = []
-        for spec, record in self._list_running():
-            if not self._head_node(spec):
-                seed, length = record.saved or (0, 0)
-                # Waiting and running are one to a peer, and so is any reason for them.
-                verdict, detail = ("", "") if record.is_pending else (record.verdict, record.detail)
-                facts.append(
-                    ProofFacts(spec.id, verdict, detail, digest_of_key(record.probe_key), seed, length)
-                )
-        return tuple(facts)
-
-    def _head_node(self, spec: UnitSpec) -> str:
-        """Returns the node of a multi-host engine's head if that is another node and this part serves no HTTP, or ""."""
-        nodes = self._node.spanned_nodes(spec)
-        is_headless = spec.talk is not None and spec.talk.base_url is None
-        return nodes[0] if is_headless and nodes and nodes[0] != self._node.name else ""
-
-    def _find_head_proof(self, spec: UnitSpec) -> ProofFacts | None:
-        facts = self._node.membership.peer_facts(PEER_FACTS_MAX_AGE_SECONDS).get(self._head_node(spec))
-        return next((proof for proof in facts.proofs if proof.unit == spec.id), None) if facts else None
+        return tuple(
+            describe_for_peers(spec.id, record)
+            for spec, record in self._list_running()
+            if not find_head_node(self._node, spec)
+        )
 
     def _follow_head(self, spec: UnitSpec) -> None:
-        head = self._find_head_proof(spec)
+        head = find_head_proof(self._node, spec)
         record = self._node.proofs.records[spec.id]
         if head is None and not record.is_pending:
             return
@@ -376,15 +350,6 @@ class HitProofWatch:
             self._node.proofs.update(spec.id, verdict=verdict, detail="its head makes it", was_open=False)
         else:
             self._record(spec.id, ProofFinding(verdict, head.detail))
-
-    def _list_foreign_proofs(self, spec: UnitSpec) -> list[tuple[str, ProofFacts]]:
-        """Returns the peers' proofs that have left blocks under the engine's keys, with their nodes."""
-        facts_by_node = self._node.membership.peer_facts(PEER_FACTS_MAX_AGE_SECONDS)
-        found = []
-        for name, facts in sorted(facts_by_node.items()):
-            replicas = {replica.unit for replica in facts.replicas if replica.served_name == spec.served_name}
-            found += [(name, proof) for proof in facts.proofs if proof.length and proof.unit in replicas]
-        return found
 
     # -- what others ask
 
@@ -404,36 +369,38 @@ class HitProofWatch:
         planned = node.plan.unit(unit_id) if node.plan else None
         if planned is None or unit_id not in node.proofs.records:
             return ""
+        spec = node.supervisor.running_spec(planned)
         if node.proofs.why_convicted(unit_id):
-            has_pool = self._still_has_pool(node.supervisor.running_spec(planned))
+            has_pool = self._convictions.still_has_pool(spec)
             return "its hits are wrong, and it still has the pool" if has_pool else ""
-        if not node.is_being_proved(unit_id) or self.probe_field(unit_id):
+        is_withheld = bool(self.probe_field(unit_id)) and can_close_pool(spec)
+        if is_withheld or not node.is_being_proved(unit_id):
             return ""
         began_seconds = self._run_of(unit_id).first_began_seconds
         is_overdue = began_seconds is not None and monotonic_seconds() - began_seconds > GATEWAY_WAIT_SECONDS
         return "" if is_overdue else "its hits are being proved"
 
     def problems(self) -> Iterator[str]:
+        node = self._node
+        for unit_id, record in sorted(node.proofs.records.items()):
+            planned = node.plan.unit(unit_id) if node.plan and record.is_wrong else None
+            if planned and (problem := self._convictions.describe(planned)):
+                yield problem
         for spec, record in self._list_running():
-            if record.verdict is ProofVerdict.WRONG:
-                state = "is about to lose" if self._still_has_pool(spec) else "serves without"
-                where = f" on {head}" if (head := self._head_node(spec)) else ""
-                yield (
-                    f"{spec.id} {state} the pool, since {record.detail};"
-                    f" kvtierctl l3 attach {unit_name(spec.id)}{where} overrules that"
-                )
-            if record.foreign_difference:
-                yield (
-                    f"{spec.id} on {self._node.name} answers differently from {record.foreign_difference};"
-                    " compare the cards, software and weights of the two hosts"
-                )
+            # A difference ends with the other host's engine.
+            for peer in list_foreign_proofs(node, spec) if record.foreign_evidence else ():
+                if evidence := record.foreign_evidence.get(peer):
+                    yield (
+                        f"{spec.id} on {node.name} answers differently from blocks that {peer} has saved:"
+                        f" {evidence}; compare the cards, software and weights of the two hosts"
+                    )
 
     def notes(self) -> Iterator[str]:
         for spec, record in self._list_running():
             advice = f"kvtierctl verify {unit_name(spec.id)}"
-            if record.verdict is ProofVerdict.UNDECIDED and not self._head_node(spec):
+            if record.verdict is ProofVerdict.UNDECIDED and not find_head_node(self._node, spec):
                 yield f"the hits of {spec.id} are not proved: {record.detail}; {advice} says more"
-            if record.verdict is ProofVerdict.OVERRULED and not self._head_node(spec):
+            if record.verdict is ProofVerdict.OVERRULED and not find_head_node(self._node, spec):
                 yield f"{spec.id} has the pool by an operator's word, although {record.detail}"
 
     def _list_running(self) -> Iterator[tuple[UnitSpec, ProofRecord]]:
@@ -447,8 +414,3 @@ class HitProofWatch:
 
 def _is_decode_engine(spec: UnitSpec) -> bool:
     return spec.setup is not None and spec.setup.role == "decode"
-
-
-def _clean(text: str) -> str:
-    """Returns one short line of a text that may quote an engine."""
-    return "".join(filter(str.isprintable, sanitize(text)))[:MAX_DETAIL_CHARS]

@@ -30,7 +30,6 @@ class GuardReport(BaseModel):
     late_saves: int = Field(default=0, ge=0, le=_MAX_COUNT)
     pool_lost: dict[str, str] = Field(default_factory=dict)
     probe_field: str = Field(default="", pattern=r"^\w{0,64}$")
-    needs_pool: bool = False
 
     @property
     def cause(self) -> str:

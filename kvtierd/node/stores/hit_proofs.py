@@ -13,7 +13,6 @@ from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import HIT_PROOFS
 from kvtierd.base.tasks import suppress_and_log
 from kvtierd.errors import StateError
-from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.record import Record
 
 
@@ -21,9 +20,8 @@ class ProofVerdict(enum.StrEnum):
     """The state of an engine's proof, as the status and the metrics name it."""
 
     WAITING = "waiting"  # for the pool, or for the head of a multi-host engine
-    RUNNING = (
-        "running"  # also before the engine is ready, so that no ready engine looks as if no proof were due
-    )
+    # Also before the engine is ready, so that no ready engine looks as if no proof were due.
+    RUNNING = "running"
     RIGHT = "right"
     WRONG = "wrong"
     OVERRULED = "overruled"
@@ -40,10 +38,11 @@ class ProofRecord(Record):
         probe_key: Lets a probe choose its tier. It outlasts restarts.
         was_open: Clients may have had hits from the pool, or saved to it.
         is_healed: The healing after a conviction has been begun, or was not needed.
+        has_detach_failed: So the convicted engine is restarted instead.
         is_overruled: No proof takes the pool, until one finds the hits right.
         unfinished_proofs: How many in a row the engine has not been seen to survive, over all its runs.
         saved: The seed and length of the prompts that the last right proof has left in the pool.
-        foreign_difference: How the blocks of another host differ, as a clause that names that host.
+        foreign_evidence: By "UNIT on NODE", how the blocks of that engine differ; "" if they do not.
         probe_counts: What the proofs have added to the engine's counters; see ``ProofFilter``.
     """
 
@@ -54,15 +53,20 @@ class ProofRecord(Record):
     probe_key: str = Field(default="", repr=False)
     was_open: bool = False
     is_healed: bool = False
+    has_detach_failed: bool = False
     is_overruled: bool = False
     unfinished_proofs: int = 0
     saved: tuple[int, int] | None = None
-    foreign_difference: str = ""
+    foreign_evidence: dict[str, str] = Field(default_factory=dict)
     probe_counts: dict[str, float] = Field(default_factory=dict)
 
     @property
     def is_pending(self) -> bool:
         return self.verdict in {ProofVerdict.WAITING, ProofVerdict.RUNNING}
+
+    @property
+    def is_wrong(self) -> bool:
+        return self.verdict is ProofVerdict.WRONG
 
     @property
     def prompt_tokens(self) -> int:
@@ -100,10 +104,3 @@ class HitProofs:
         """Returns the evidence against the unit's hits, or ""."""
         is_wrong = self.verdict_of(unit_id) is ProofVerdict.WRONG
         return self.records[unit_id].detail if is_wrong else ""
-
-    def must_run_without_pool(self, planned: UnitSpec) -> bool:
-        """Returns whether the engine is convicted with these settings, and only a start with L3 off takes its pool."""
-        if not self.why_convicted(planned.id) or self.records[planned.id].planned_digest != planned.digest:
-            return False
-        can_detach = planned.talk is not None and bool(planned.talk.l3_detach)
-        return planned.pool_guard is None and not can_detach

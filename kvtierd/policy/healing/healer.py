@@ -31,9 +31,8 @@ from kvtierd.policy.healing.unconfirmed_loads import UnconfirmedLoad, Unconfirme
 from kvtierd.policy.rules.healing import why_not_heal
 from kvtierd.pool.link import PoolLink
 
-PEER_FACTS_MAX_AGE_SECONDS = (
-    30.0  # a peer that has been silent for longer counts as gone, unless its clients are connected
-)
+# A peer that has been silent for longer counts as gone, unless its clients are connected.
+PEER_FACTS_MAX_AGE_SECONDS = 30.0
 POLL_SECONDS = 5.0  # between the master's heartbeats while an incident is open
 
 
@@ -106,14 +105,19 @@ class Healer:
             "error", "engine.weights-changed", f"it may have saved wrong blocks: {why}", unit=unit
         )
         ended = EngineRun(unit, "", load.plugin, load.running_id)
-        self.incidents.record_changed_weights(node.name, ended, self._refresh_runs())
+        self._record_changed_weights(ended, self._refresh_runs())
         self._save()
+
+    def _record_changed_weights(self, run: EngineRun, runs: Sequence[EngineRun]) -> None:
+        cause = f"{run.unit} on {self._node.name} may have loaded other weights than its keys named"
+        self.incidents.record_wrong_blocks(self._node.name, run, runs, cause)
 
     def report_wrong_hits(self, unit: str) -> None:
         """Opens and saves an incident for an engine that its proof has convicted after its clients had the pool."""
         runs = self._refresh_runs()
         if unit in self._last_runs:
-            self.incidents.record_wrong_hits(self._node.name, self._last_runs[unit], runs)
+            cause = f"the hits of {unit} on {self._node.name} were wrong"
+            self.incidents.record_wrong_blocks(self._node.name, self._last_runs[unit], runs, cause)
             self._save()
 
     def clear_guard_report(self, spec: UnitSpec) -> None:
@@ -157,7 +161,7 @@ class Healer:
                 "its weights were replaced through its API: its answers and the blocks it saves may be wrong"
             )
             node.events.add("error", "engine.weights-changed", text, unit=run.unit)
-            self.incidents.record_changed_weights(node.name, run, runs)
+            self._record_changed_weights(run, runs)
         self._record_late_saves(runs)
         ignoring_runs = self._runs_ignoring_failed_loads() | earlier_runs
         failed = self._failed_loads.take_failed_runs()

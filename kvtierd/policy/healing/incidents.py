@@ -92,21 +92,14 @@ class Incidents:
         known = self._by_identity.get((run.plugin, run.weights))
         if known is not None and known.suspects.get(run.unit) == run.instance:
             return False
-        cause = f"{run.unit} on {node} has ignored a failed load"
-        self._open_with_next_number(node, Incident(run.plugin, run.weights, cause=cause), runs)
+        self.record_wrong_blocks(node, run, runs, f"{run.unit} on {node} has ignored a failed load")
         return True
 
-    def record_changed_weights(self, node: str, run: EngineRun, runs: Sequence[EngineRun]) -> None:
-        """Opens an incident for a run that may have saved blocks of other weights than its keys name.
+    def record_wrong_blocks(self, node: str, run: EngineRun, runs: Sequence[EngineRun], cause: str) -> None:
+        """Opens an incident for a run that may have saved wrong blocks.
 
         The suspects are those of ``runs`` that may share the run's identity.
         """
-        cause = f"{run.unit} on {node} may have loaded other weights than its keys named"
-        self._open_with_next_number(node, Incident(run.plugin, run.weights, cause=cause), runs)
-
-    def record_wrong_hits(self, node: str, run: EngineRun, runs: Sequence[EngineRun]) -> None:
-        """Opens an incident for a run that its proof has convicted after its clients had the pool."""
-        cause = f"the hits of {run.unit} on {node} were wrong"
         self._open_with_next_number(node, Incident(run.plugin, run.weights, cause=cause), runs)
 
     def record_late_save(

@@ -67,7 +67,7 @@ class ManagedUnit:
     in_place_declined: bool = False  # the requested restart needs a stop and a start
     failed_restart_digest: str = ""  # the specification that a restart in place could not start
     stopped_for_now: bool = False
-    suspended: str = ""  # why the node's cluster role does not need it now
+    suspended: str = ""  # why it must not run now
     started_spec: UnitSpec | None = None
     started_for: str = ""  # the plan's digest at the last start, which may have used an older specification
     port_check: PortOwnerCheck = dataclasses.field(default_factory=PortOwnerCheck)

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 from kvtierd_vllm.pool_guard import report
-from kvtierd_vllm.pool_guard.probes import Access, make_request_with_access
+from kvtierd_vllm.pool_guard.probes import ORDERS_NAME, Access, make_request_with_access
 
 from kvtierd.engines.verify.guard_orders import GuardOrders, Orders, digest_of_key, end_of_withholding
 
@@ -38,6 +38,13 @@ def test_clients_get_the_pool_after_the_proof_or_when_the_daemon_is_away(order):
     assert make_request().kvtierd_access is Access.WITHHELD
     order()
     assert make_request().kvtierd_access is Access.CLIENT
+
+
+@pytest.mark.parametrize("content", ["", '{"key_digest": "ab', "[]", "{}"])
+def test_damaged_orders_close_the_pool(order, content):
+    order()
+    report.path.with_name(ORDERS_NAME).write_text(content)
+    assert make_request().kvtierd_access is Access.WITHHELD
 
 
 @pytest.mark.parametrize(("route", "passes_l1"), [("l1", False), ("pool", True), ("compute", True)])

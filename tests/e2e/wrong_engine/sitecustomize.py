@@ -1,11 +1,12 @@
 """On the reference engine's PYTHONPATH, turns the sign of each block that it loads while ``$WRONG_WHILE`` exists.
 
-With ``$END_AT_LOAD``, the engine ends instead.
+With ``$END_AT_LOAD``, the engine ends instead. With ``$REFUSE_DETACH``, it is too busy to detach its L3.
 """
 
 import os
 
 from kvtierd_refengine.core import EngineCore
+from kvtierd_refengine.l3tier import L3Tier, TierBusyError
 
 _start_running = EngineCore._start_running
 
@@ -19,4 +20,10 @@ def _start_with_wrong_blocks(core, sequence, loaded_blocks):
     _start_running(core, sequence, loaded_blocks)
 
 
+def _refuse_detach(_tier):
+    raise TierBusyError("it has requests")
+
+
 EngineCore._start_running = _start_with_wrong_blocks
+if os.environ.get("REFUSE_DETACH"):
+    L3Tier.detach = _refuse_detach

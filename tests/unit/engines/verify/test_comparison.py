@@ -60,9 +60,24 @@ def test_outcomes(one, expected):
     assert final_outcome(lambda: one) is expected
 
 
-def test_a_right_engine_needs_one_prompt_and_one_outlier_convicts_nobody():
-    assert judge([sample()]).outcome is HitOutcome.RIGHT
-    assert judge([sample(pool=GARBAGE), sample(pool=GARBAGE), sample()]).outcome is HitOutcome.UNDECIDED
+@pytest.mark.parametrize(
+    ("hits", "expected"),
+    [
+        ("r", HitOutcome.RIGHT),
+        ("sss", HitOutcome.RIGHT),
+        ("www", HitOutcome.POOL_IS_WRONG),
+        ("wwrw", HitOutcome.POOL_IS_WRONG),
+        ("swwrw", HitOutcome.POOL_IS_WRONG),
+        ("wrrrr", HitOutcome.UNDECIDED),
+        ("wwrrr", HitOutcome.UNDECIDED),
+    ],
+)
+def test_so_many_prompts_decide(hits, expected):
+    """Each letter is a prompt's hit: right, slightly off, or wrong."""
+    answers = {"r": RIGHT, "s": answer(shift=-0.1), "w": GARBAGE}
+    samples = [sample(pool=answers[letter]) for letter in hits]
+    outcomes = [judge(samples[: count + 1]).outcome for count in range(len(samples))]
+    assert outcomes == [HitOutcome.NEEDS_ANOTHER_PROMPT] * (len(hits) - 1) + [expected]
 
 
 def test_a_near_tie_costs_nothing_although_the_texts_part():

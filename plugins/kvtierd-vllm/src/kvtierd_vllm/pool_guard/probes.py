@@ -1,4 +1,4 @@
-"""kvtierd's probes, and its orders on whether clients get the pool. ``EnginePatch`` has both formats.
+"""kvtierd's probes, and its orders on whether clients get the pool. docs/design/hit-proof.md has both formats.
 
 A probe says in its ``cache_salt`` which tier may serve it. The salt also has a key that no client knows. vLLM logs no
 salt, and the guard removes this one, so that probes of all hosts have the same blocks.
@@ -56,8 +56,10 @@ def _read_orders() -> _Orders:
     try:
         stored = json.loads((report.path.parent / ORDERS_NAME).read_bytes())
         return _Orders(*(stored[name] for name in _Orders._fields))
-    except (OSError, ValueError, LookupError, TypeError):
+    except FileNotFoundError:
         return _Orders()
+    except (OSError, ValueError, LookupError, TypeError):
+        return _Orders(is_closed=True)  # they may have been those of a conviction
 
 
 def _find_route(salt: str | None, key_digest: str) -> Access | None:

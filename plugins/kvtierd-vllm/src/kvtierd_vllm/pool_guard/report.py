@@ -55,10 +55,10 @@ def mark_in_effect() -> None:
         report["in_effect"] = True
 
 
-def mark_takes_probes(field: str, *, needs_pool: bool) -> None:
-    """Says in which field probes come, and whether clients must have the pool before any proof. Raises as above."""
+def mark_takes_probes(field: str) -> None:
+    """Says in which field probes come. Raises as above."""
     with _edit() as report:
-        report |= {"probe_field": field, "needs_pool": needs_pool}
+        report["probe_field"] = field
 
 
 def count(what: str, number: int = 1) -> None:

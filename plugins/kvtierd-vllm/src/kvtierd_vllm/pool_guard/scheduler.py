@@ -123,11 +123,11 @@ class SchedulerGuard:
         self._metadata: Any = None  # of the step that is being planned
         self._has_left_pool = False
         self._do_workers_answer = True
-        self._do_clients_have_pool = False  # as the latest one had
+        self._may_clients_save = False  # as the latest one might
         self._may_get_adapters = os.environ.get(_ADAPTERS_VARIABLE, "").strip().lower() not in _VALUES_FOR_OFF
         self._do_layers_share_memory = getattr(store.connector_scheduler, "layerwise_offload", False)
         report.mark_in_effect()
-        report.mark_takes_probes(SALT_FIELD, needs_pool=bool(self._do_layers_share_memory))
+        report.mark_takes_probes(SALT_FIELD)
 
         self._loads.attach()
         self._held_blocks.attach()
@@ -162,20 +162,23 @@ class SchedulerGuard:
         if request.kvtierd_access.is_probe:
             self._probe_hits.record(request, num_computed_tokens, hit[0] or 0)
         else:
-            self._do_clients_have_pool = self._access_of(request) is Access.CLIENT
+            self._may_clients_save = self._saves(request.kvtierd_access)
         return hit
 
-    def _access_of(self, request: Any) -> Access:
-        access: Access = request.kvtierd_access
+    def _gets_hits(self, access: Access) -> bool:
+        # Where layers share their memory, a hit in L1 needs the other layers from the pool.
+        return access.loads or (self._do_layers_share_memory and access is Access.L1)
+
+    def _saves(self, access: Access) -> bool:
         # Such an engine keeps its running requests' layers in the pool.
-        return Access.CLIENT if self._do_layers_share_memory and access is not Access.POOL else access
+        return access.saves or (self._do_layers_share_memory and access is not Access.POOL)
 
     def _may_use_pool(self, request: Any) -> bool:
         # A request with prompt_logprobs must compute its whole prompt. A hit would end the engine.
         reads_no_cache = parameters_of(request).skip_reading_prefix_cache
         if reads_no_cache or getattr(request, "skip_reading_external_kv", False):
             return False
-        is_allowed = self._access_of(request).loads and self._is_named_by_keys(request)
+        is_allowed = self._gets_hits(request.kvtierd_access) and self._is_named_by_keys(request)
         return is_allowed and self._is_pool_open() and self._loads.may_load(request)
 
     def _is_pool_open(self) -> bool:
@@ -252,8 +255,8 @@ class SchedulerGuard:
 
     def _may_save(self, request: Any) -> bool:
         if request is None:  # the tail of one that has ended
-            return self._do_clients_have_pool and not self._may_get_adapters
-        return self._access_of(request).saves and self._is_named_by_keys(request)
+            return self._may_clients_save and not self._may_get_adapters
+        return self._saves(request.kvtierd_access) and self._is_named_by_keys(request)
 
     def _protect_saves(self, saves: list[Any], new_tokens: dict[str, int]) -> bool:
         """Holds the blocks of these saves, and returns whether all of them may be made.

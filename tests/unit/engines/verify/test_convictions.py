@@ -1,0 +1,134 @@
+"""What follows from a verdict: how each kind of engine loses the pool, and what its other parts and peers do."""
+
+import json
+from types import SimpleNamespace
+
+import pytest
+
+from kvtierd.cluster.peers.facts import NodeFacts, ProofFacts, Replica
+from kvtierd.engines.l3 import L3Control
+from kvtierd.engines.pool_wait import PoolWait
+from kvtierd.engines.verify.convictions import Remedy, choose_remedy
+from kvtierd.engines.verify.guard_orders import ORDERS_NAME
+from kvtierd.engines.verify.watch import HitProofWatch
+from kvtierd.node.stores.hit_proofs import ProofVerdict
+from kvtierd.plan.model import EnginePatch, EngineTalk, HttpCall, KeyPlan
+from kvtierd.plugins import PluginSet
+from kvtierd.settings import EngineSettings
+from tests.support.mocks import mock_of
+from tests.support.node_lab import change_plan, make_node, make_pool, unit_spec
+
+UNIT = "kvtier-engine-e"
+HTTP = EngineTalk(base_url="http://127.0.0.1:1")
+GUARDED = {"patches": (EnginePatch(name="guard", marker_name="report", harm="", guards_pool=True),)}
+SWITCH = {"talk": HTTP.model_copy(update={"l3_detach": (HttpCall(path="/detach"),)})}
+FIXED_POOL = {"argv": ("serve",)}
+PART = {"argv": ("serve", "--pool", "x", "--node-rank", "1")}
+
+
+class Lab:
+    """Node a with one engine. If that has ``--node-rank``, its head is on b."""
+
+    def __init__(self, directory, **fields):
+        usual = {"argv": ("serve", "--pool", "x"), "uses_pool": True, "plugin": "p", "talk": HTTP}
+        self.spec = unit_spec(UNIT, **usual | fields)
+        driver = SimpleNamespace(pool_options=("--pool",), multi_host_options=("--node-rank",))
+        self.node = make_node(directory, self.spec, plugins=mock_of(PluginSet, drivers={"p": driver}))
+        engine = EngineSettings(name="e", plugin="p", nodes=("b", "a"))
+        self.node.settings = self.node.settings.model_copy(update={"engine": (engine,)})
+        self.peers = {}
+        self.node.membership = SimpleNamespace(name="a", is_clustered=False, peer_facts=lambda _: self.peers)
+        self.healed = []
+        self.watch = HitProofWatch(self.node, mock_of(L3Control), lambda _: "", self.healed.append)
+        self.wait = PoolWait(self.node, make_pool(self.node), lambda *_: None)
+        self.watch.prepare(self.spec)
+
+    def convict(self):
+        self.node.proofs.update(UNIT, verdict=ProofVerdict.WRONG, detail="L3 gives wrong answers")
+
+    def is_stopped(self):
+        (spec,) = self.wait.update_units(self.node.plan)
+        *_, why_suspended = self.node.supervisor.calls[-1]
+        assert bool(why_suspended) == bool(self.wait.begin_or_check_wait(spec, {}))
+        return bool(why_suspended)
+
+    def hear_head(self, verdict):
+        self.peers["b"] = NodeFacts("b", proofs=(ProofFacts(UNIT, verdict, "its evidence", "digest"),))
+        self.watch.run_round(self.node.plan)
+        return json.loads((self.node.state_dir / "engines" / "e" / ORDERS_NAME).read_text())
+
+
+@pytest.mark.parametrize(
+    ("fields", "remedy"),
+    [
+        (GUARDED, Remedy.CLOSE),
+        (GUARDED | {"kv_keys": KeyPlan(needs_pool=True)}, Remedy.RESTART),
+        (SWITCH, Remedy.DETACH),
+        ({}, Remedy.RESTART),
+        (FIXED_POOL, Remedy.STOP),
+        (PART, Remedy.STOP),
+        (PART | GUARDED, Remedy.CLOSE),
+        (PART | {"talk": EngineTalk()}, None),
+    ],
+)
+def test_each_kind_of_engine_loses_the_pool_in_its_way(tmp_path, fields, remedy):
+    lab = Lab(tmp_path, **fields)
+    assert choose_remedy(lab.node, lab.spec) is None
+    lab.convict()
+    assert choose_remedy(lab.node, lab.spec) is remedy
+    assert lab.is_stopped() == (remedy is Remedy.STOP)
+    assert bool(lab.node.restarts.pending()) == (remedy is Remedy.RESTART)
+    assert bool(lab.watch.why_unfit(UNIT)) == (remedy is not Remedy.CLOSE)
+
+
+@pytest.mark.parametrize("way_out", ["overrule", "change"])
+def test_an_engine_that_needs_the_pool_stays_stopped_until_an_operator_acts(tmp_path, way_out):
+    lab = Lab(tmp_path, **FIXED_POOL)
+    lab.convict()
+    lab.node.supervisor.show(UNIT, "stopped", pid=None)
+    (problem,) = lab.watch.problems()
+    assert "is stopped, since L3 gives wrong answers; kvtierctl l3 attach engine-e overrules" in problem
+    assert lab.is_stopped()
+
+    if way_out == "overrule":
+        assert "started with the pool" in lab.watch.overrule(UNIT)
+    else:
+        change_plan(lab.node, units=(lab.spec.model_copy(update={"argv": ("serve", "--mended")}),))
+
+    assert not lab.is_stopped()
+    assert list(lab.watch.problems()) == []
+
+
+def test_a_part_without_http_takes_the_key_and_the_verdict_of_its_head(tmp_path):
+    lab = Lab(tmp_path, **PART | GUARDED | {"talk": EngineTalk()})
+    pending = lab.hear_head("")
+    assert pending["key_digest"] == "digest"
+    assert pending["withhold_until_unix_seconds"]
+
+    assert lab.hear_head("right") == pending | {"withhold_until_unix_seconds": 0}
+    assert lab.healed == []
+
+    assert lab.hear_head("wrong")["is_closed"]
+    assert lab.healed == [UNIT]
+    assert "kvtierctl l3 attach engine-e on b overrules" in next(lab.watch.problems())
+
+    del lab.peers["b"]
+    lab.watch.run_round(lab.node.plan)
+    assert lab.node.proofs.why_convicted(UNIT), "a silent head lifts nothing"
+    assert not lab.hear_head("overruled")["is_closed"]
+
+
+def test_a_difference_from_another_host_is_a_problem_while_that_engine_runs(tmp_path):
+    lab = Lab(tmp_path, **GUARDED)
+    for name in "bc":
+        proof = ProofFacts(UNIT, "right", seed=1, length=750)
+        lab.peers[name] = NodeFacts(
+            name, proofs=(proof,), replicas=(Replica(UNIT, (), True, lab.spec.served_name),)
+        )
+    lab.node.proofs.update(UNIT, foreign_evidence={f"{UNIT} on b": "by 3.00", f"{UNIT} on c": ""})
+
+    (problem,) = lab.watch.problems()
+    assert problem.startswith(f"{UNIT} on a answers differently from blocks that {UNIT} on b has saved")
+
+    del lab.peers["b"]
+    assert list(lab.watch.problems()) == []
