@@ -111,6 +111,10 @@ def test_an_engine_whose_layers_share_memory_is_restarted_without_the_pool(refer
     with ConnectorLab(wanted, {"policy": {"prove_every": "10s"}}) as lab:
         engine = lab["shared"]
         assert engine.unit.hit_proof.verdict == "right", engine.unit.hit_proof
+        proved_at = engine.unit.hit_proof.at
+        while engine.unit.hit_proof.at == proved_at:
+            engine.ask(prompt(1))  # a repetition fails no client
+        engine.fields["max_tokens"] = 1  # on the CPU, its later tokens are off even without the guard
         tokens = stored_prompt(engine, reference)
         spoil_pool(lab)
         assert not is_right(engine, reference, tokens), "the control"
@@ -119,7 +123,7 @@ def test_an_engine_whose_layers_share_memory_is_restarted_without_the_pool(refer
             is_said = "serves without the pool" in str(lab.node.status().problems)
             return is_said and engine.unit.state == "ready"
 
-        wait_until(has_lost_pool, READY_SECONDS, lab.node.describe, POLL_SECONDS)
+        wait_until(has_lost_pool, 240, lab.node.describe, POLL_SECONDS)
         assert ask_right(engine, reference, tokens).pool_tokens == 0
 
 

@@ -60,12 +60,17 @@ async def prove_new_blocks(subject: EngineUnderTest, rank_offset: int) -> ProofF
     return ProofFinding(ProofVerdict.UNDECIDED, proof.fault.message)
 
 
-async def find_wrong_own_blocks(subject: EngineUnderTest, saved: tuple[int, int], rank_offset: int) -> str:
-    """Returns the evidence if the blocks of the engine's last proof have gone wrong in the pool, else ""."""
-    judgement = await _judge_saved_prompts(subject, *saved, rank_offset)
-    if judgement is None or judgement.outcome is not HitOutcome.POOL_IS_WRONG:
-        return ""
-    return f"blocks that it saved earlier have gone wrong: {judgement.evidence}"
+async def prove_stored_and_new_blocks(
+    subject: EngineUnderTest, saved: tuple[int, int] | None, rank_offset: int
+) -> ProofFinding:
+    """Checks the blocks that an earlier proof has ``saved``, and then new ones."""
+    stored = await _judge_saved_prompts(subject, *saved, rank_offset) if saved else None
+    if stored is not None and stored.outcome is HitOutcome.POOL_IS_WRONG:
+        evidence = f"blocks that it saved earlier have gone wrong: {stored.evidence}"
+        return ProofFinding(ProofVerdict.WRONG, evidence)
+    finding = await prove_new_blocks(subject, rank_offset)
+    # The old blocks serve until they are evicted. New ones would not show bytes that were spoilt during this proof.
+    return finding if stored is None else finding._replace(saved=saved)
 
 
 async def compare_foreign_blocks(subject: EngineUnderTest, peer: ProofFacts, rank_offset: int) -> str | None:

@@ -220,7 +220,9 @@ class HitProofWatch:
         node.proofs.update(spec.id, unfinished_proofs=record.unfinished_proofs + 1)
         after = None
         try:
-            finding = await self._make_finding(subject, record, run.proofs)
+            if not record.is_pending:
+                await self._compare_with_other_host(subject, run.proofs)
+            finding = await prover.prove_stored_and_new_blocks(subject, record.saved, run.proofs)
             after = await asker.scrape()
         except Exception as error:  # noqa: BLE001 - the driver is plugin code, and its fault must take nothing away
             finding = ProofFinding(ProofVerdict.UNDECIDED, describe_exception(error))
@@ -240,15 +242,8 @@ class HitProofWatch:
         self._give_orders(spec)  # before the status can say that the proof has ended
         node.supervisor.wake()
 
-    async def _make_finding(self, subject: EngineUnderTest, record: ProofRecord, number: int) -> ProofFinding:
-        """Checks the blocks of the last proof, those of another host, and new ones. ``number`` chooses rank and host."""
-        if record.saved and (evidence := await prover.find_wrong_own_blocks(subject, record.saved, number)):
-            return ProofFinding(ProofVerdict.WRONG, evidence)
-        if not record.is_pending:
-            await self._compare_with_other_host(subject, number)
-        return await prover.prove_new_blocks(subject, number)
-
     async def _compare_with_other_host(self, subject: EngineUnderTest, number: int) -> None:
+        """Loads the blocks of another host's proof. ``number`` chooses that host, and the rank."""
         peers = list(list_foreign_proofs(self._node, subject.spec).items())
         if not peers:
             return

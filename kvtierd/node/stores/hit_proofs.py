@@ -41,7 +41,7 @@ class ProofRecord(Record):
         has_detach_failed: So the convicted engine is restarted instead.
         is_overruled: No proof takes the pool, until one finds the hits right.
         unfinished_proofs: How many in a row the engine has not been seen to survive, over all its runs.
-        saved: The seed and length of the prompts that the last right proof has left in the pool.
+        saved: The seed and length of the prompts that a right proof has left in the pool.
         foreign_evidence: By "UNIT on NODE", how the blocks of that engine differ; "" if they do not.
         probe_counts: What the proofs have added to the engine's counters; see ``ProofFilter``.
     """

@@ -125,7 +125,7 @@ class SchedulerGuard:
         self._do_workers_answer = True
         self._may_clients_save = False  # as the latest one might
         self._may_get_adapters = os.environ.get(_ADAPTERS_VARIABLE, "").strip().lower() not in _VALUES_FOR_OFF
-        self._do_layers_share_memory = getattr(store.connector_scheduler, "layerwise_offload", False)
+        self._do_layers_share_memory = bool(getattr(store.connector_scheduler, "layerwise_offload", False))
         report.mark_in_effect()
         report.mark_takes_probes(SALT_FIELD)
 
@@ -170,8 +170,8 @@ class SchedulerGuard:
         return access.loads or (self._do_layers_share_memory and access is Access.L1)
 
     def _saves(self, access: Access) -> bool:
-        # Such an engine keeps its running requests' layers in the pool.
-        return access.saves or (self._do_layers_share_memory and access is not Access.POOL)
+        # Such an engine keeps its running requests' layers in the pool. One forbidden save would drop its step's.
+        return access.saves or self._do_layers_share_memory
 
     def _may_use_pool(self, request: Any) -> bool:
         # A request with prompt_logprobs must compute its whole prompt. A hit would end the engine.
