@@ -94,7 +94,7 @@ class StatusCollector:
             notes=self.table.notes(),
             automatic_restarts=self.restart_record.automatic_restarts(),
             snapshot=observed,
-            suspended_units={view.id for view in views if node.supervisor.is_suspended(view.id)},
+            suspended_units={view.id for view in views if node.is_on_standby(view.id)},
             blocked_units={view.id for view in views if self.is_blocked(view)},
             other_parts={view.id: self.multi_host.other_parts(view.id) for view in views},
             pending_restarts={restart.unit for restart in node.restarts.requests if restart.is_pending},
@@ -189,8 +189,13 @@ def stopped_engine_notes(node: Node) -> list[str]:
     """Returns a line with the command for the engines that an operator has stopped, since no apply starts them."""
     views = node.supervisor.views()
     stopped = [view for view in views if view.state is UnitState.STOPPED]
-    names = [unit_name(view.id) for view in stopped if view.kind == "engine"]
-    if not names or partial_stop_problems([v for v in views if not node.supervisor.is_suspended(v.id)]):
+    unsuspended = [view for view in views if not node.supervisor.is_suspended(view.id)]
+    names = [
+        unit_name(view.id)
+        for view in unsuspended
+        if view.kind == "engine" and view.state is UnitState.STOPPED
+    ]
+    if not names or partial_stop_problems(unsuspended):
         return []
     if len(stopped) == len(views):
         return ["all units are stopped; kvtierctl start --all"]

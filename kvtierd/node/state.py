@@ -275,6 +275,10 @@ class Node:
         """Returns the unit as last seen, or ``None`` for an unknown id."""
         return self.supervisor.view(unit_id)
 
+    def is_on_standby(self, unit_id: str) -> bool:
+        """Returns whether the node's role in the cluster keeps the unit stopped, as against its wrong hits."""
+        return self.supervisor.is_suspended(unit_id) and not self.proofs.why_convicted(unit_id)
+
     def is_being_proved(self, unit_id: str) -> bool:
         """Returns whether the first proof of a started engine's hits is under way, which takes seconds."""
         view = self.view(unit_id) if self.proofs.verdict_of(unit_id) is ProofVerdict.RUNNING else None

@@ -108,6 +108,31 @@ def test_a_busy_engine_whose_l3_cannot_be_detached_is_restarted_without_it(tmp_p
 
 
 @pytest.mark.cluster
+def test_a_wrong_engine_that_cannot_run_without_the_pool_is_stopped(tmp_path, monkeypatch):
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("fixed_pool")))
+    with RealNode(TINY, wrong_engine(tmp_path / "wrong"), wait=False) as node:
+
+        def is_stopped():
+            unit = node.unit("engine-ref")
+            return unit is not None and (unit.state, unit.hit_proof.verdict) == ("stopped", "wrong")
+
+        wait_until(is_stopped, 90, node.describe)
+        node.stop_daemon()
+        node.start_daemon()
+        wait_until(is_stopped, 90, node.describe)
+        assert "is stopped: its hits were wrong" in kvtierctl(node, "start", "ref", code=1)
+        printed = kvtierctl(node, "status", code=1)
+        assert "cannot run without the pool, and is stopped" in printed
+        assert "standby" not in printed
+        assert "by an operator" not in printed
+        assert [event.kind for event in node.client.events()].count("engine.wrong-hits") == 1
+
+        kvtierctl(node, "l3", "attach", "ref")
+        node.wait_ready()
+        assert verdict(node) == "overruled"
+
+
+@pytest.mark.cluster
 def test_probes_that_end_an_engine_do_not_keep_it_down(tmp_path):
     ending = {"engine": {"ref": {"env": {"END_AT_LOAD": "1"}}}}
     with RealNode(TINY, wrong_engine(tmp_path / "wrong"), ending, wait=False) as node:

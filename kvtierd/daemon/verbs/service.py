@@ -301,7 +301,7 @@ class NodeVerbs:
     def _is_standby(self, unit_id: str) -> bool:
         """Whether the unit is not to run because another node is the master."""
         membership = self._node.membership
-        return self._node.supervisor.is_suspended(unit_id) and membership.master not in {"", membership.name}
+        return self._node.is_on_standby(unit_id) and membership.master not in {"", membership.name}
 
     async def _drain_and_stop(self, unit: str, deadline_seconds: float) -> pb.ControlUnitReply:
         """Waits until an engine has no requests, up to the deadline, then stops it; says what was cut off."""
