@@ -137,7 +137,7 @@ def hit_proof_messages(node: Node, views: Sequence[UnitView]) -> dict[str, pb.Hi
         if record is None:
             continue
         is_running = view.pid is not None and (view.started or not record.is_pending)
-        if is_running or node.supervisor.is_suspended(view.id):  # which its conviction has stopped
+        if is_running or node.is_stopped_by_proof(view.id):
             messages[view.id] = pb.HitProof(
                 verdict=record.verdict,
                 detail=record.detail,

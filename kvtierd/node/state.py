@@ -276,8 +276,12 @@ class Node:
         return self.supervisor.view(unit_id)
 
     def is_on_standby(self, unit_id: str) -> bool:
-        """Returns whether the node's role in the cluster keeps the unit stopped, as against its wrong hits."""
-        return self.supervisor.is_suspended(unit_id) and not self.proofs.why_convicted(unit_id)
+        """Returns whether the node's role in the cluster keeps the unit stopped."""
+        return self.supervisor.is_suspended(unit_id) and not self.is_stopped_by_proof(unit_id)
+
+    def is_stopped_by_proof(self, unit_id: str) -> bool:
+        """Returns whether the engine is kept stopped, since its hits were wrong and it needs the pool."""
+        return self.supervisor.is_suspended(unit_id) and bool(self.proofs.why_convicted(unit_id))
 
     def is_being_proved(self, unit_id: str) -> bool:
         """Returns whether the first proof of a started engine's hits is under way, which takes seconds."""

@@ -208,6 +208,15 @@ class Engine(EngineClient):
         for rank in ranks:
             (self.hooks / f"lost-{rank}").unlink()  # raises if nothing was removed
 
+    def wait_for_proof(self, verdict: str) -> None:
+        """Waits until the engine is ready, and its proof of hits has this verdict."""
+
+        def has_verdict() -> bool:
+            unit = self.node.unit(f"engine-{self.name}")
+            return unit is not None and unit.state == "ready" and unit.hit_proof.verdict == verdict
+
+        wait_until(has_verdict, READY_SECONDS, self.node.describe, POLL_SECONDS)
+
     def failed_loads(self) -> int:
         return self.wait_for_sample()["failed_loads"] or 0
 
@@ -326,6 +335,13 @@ class ConnectorLab:
         self.node.wait_for("the node to be ready", is_ready)
         for node in self.cluster.others("a"):
             wait_until(functools.partial(_follows, node), READY_SECONDS, self.cluster.told, POLL_SECONDS)
+
+
+class StartingLab(ConnectorLab):
+    """For tests that watch the engines start."""
+
+    def wait_ready(self, **_options: Any) -> None:
+        pass
 
 
 def consecutive_ports(count: int) -> int:

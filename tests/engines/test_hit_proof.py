@@ -22,6 +22,7 @@ from tests.engines.connector_lab import (
     READY_SECONDS,
     ConnectorLab,
     RequestError,
+    StartingLab,
     Wanted,
     prompt,
 )
@@ -42,19 +43,6 @@ UNMENDED_BALANCE = {
 NOISE = 0.3
 
 
-class LabOfSuspects(ConnectorLab):
-    def wait_ready(self):
-        """The tests watch the engines start."""
-
-
-def wait_for_verdict(engine, verdict):
-    def has_verdict():
-        unit = engine.node.unit(f"engine-{engine.name}")
-        return unit is not None and unit.state == "ready" and unit.hit_proof.verdict == verdict
-
-    wait_until(has_verdict, READY_SECONDS, engine.node.describe, POLL_SECONDS)
-
-
 def is_right(engine, reference, tokens):
     answer = engine.ask(tokens)
     return reference.agrees(engine.model, tokens, answer.tokens, answer.logprobs)
@@ -64,7 +52,7 @@ def test_loads_after_the_forward_pass_are_found_before_a_client_meets_them(refer
     """Without L1, each repeated prompt of the client would come from the pool, to which the other engine saves it."""
     wanted = [Wanted("balance", "bulk", settings=UNMENDED_BALANCE), Wanted("healthy", "bulk")]
     prompts = [prompt(number) for number in range(4)]
-    with LabOfSuspects(wanted) as lab:
+    with StartingLab(wanted) as lab:
         suspect, answers, has_ended = lab["balance"], [], threading.Event()
 
         def keep_asking():
@@ -78,10 +66,10 @@ def test_loads_after_the_forward_pass_are_found_before_a_client_meets_them(refer
         client = threading.Thread(target=keep_asking)
         client.start()
         try:
-            wait_for_verdict(lab["healthy"], "right")
+            lab["healthy"].wait_for_proof("right")
             for tokens in prompts:
                 ask_right(lab["healthy"], reference, tokens)
-            wait_for_verdict(suspect, "wrong")
+            suspect.wait_for_proof("wrong")
             served = len(answers)
             wait_until(lambda: len(answers) > served + 8, 60, "the client is served on")
         finally:
@@ -128,7 +116,7 @@ def test_an_engine_whose_layers_share_memory_is_restarted_without_the_pool(refer
 
 
 def test_a_wrong_sglang_is_restarted_without_the_pool(reference):
-    lab = LabOfSuspects([Wanted("sglang", "sglang")])
+    lab = StartingLab([Wanted("sglang", "sglang")])
     engine = lab["sglang"]
     (engine.hooks / "skip-loads").touch()
     with lab:
@@ -137,7 +125,7 @@ def test_a_wrong_sglang_is_restarted_without_the_pool(reference):
             READY_SECONDS,
             lab.node.describe,
         )
-        wait_for_verdict(engine, "wrong")
+        engine.wait_for_proof("wrong")
         tokens = prompt(uuid.uuid4().hex)
         assert [ask_right(engine, reference, tokens).pool_tokens for _ in range(2)] == [0, 0]
 
@@ -176,7 +164,7 @@ def test_bytes_that_are_spoilt_later_are_found_and_healed(reference):
 
         wait_until(lambda: "tier.healed" in event_kinds(), READY_SECONDS, lab.node.describe, POLL_SECONDS)
         assert "engine.wrong-hits" in event_kinds()
-        wait_for_verdict(engine, "right")
+        engine.wait_for_proof("right")
         assert is_right(engine, reference, tokens)
 
 
@@ -194,7 +182,7 @@ def test_blocks_of_another_host_that_differ_are_a_problem_and_cost_nothing():
             settings=merge(claim, {"args": {"served-model-name": "m"}}),
         ),
     ]
-    with LabOfSuspects(wanted, {"policy": {"prove_every": "5s"}}) as lab:
+    with StartingLab(wanted, {"policy": {"prove_every": "5s"}}) as lab:
 
         def find_problems():
             return [text for text in lab.node.status().problems if "answers differently" in text]

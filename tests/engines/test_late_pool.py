@@ -4,7 +4,7 @@ import uuid
 
 import pytest
 
-from tests.engines.connector_lab import POLL_SECONDS, ConnectorLab, Wanted, prompt
+from tests.engines.connector_lab import POLL_SECONDS, StartingLab, Wanted, prompt
 from tests.engines.connector_load import ask_right, stored_prompt
 from tests.support.waiting import wait_until
 
@@ -20,7 +20,7 @@ HASH_SECONDS = 600
     ids=["identity in the link", "layer-wise with its own path"],
 )
 def test_an_engine_serves_without_the_pool_until_a_daemon_has_hashed_its_weights(reference, wanted):
-    lab = ConnectorLab([wanted])
+    lab = StartingLab([wanted])
     engine = lab["late"]
     with (engine.model / "padding.npy").open("wb") as padding:  # kvtierd counts it, and vLLM does not load it
         padding.truncate(PADDING_BYTES)
@@ -29,6 +29,7 @@ def test_an_engine_serves_without_the_pool_until_a_daemon_has_hashed_its_weights
         return any("until its weights are hashed" in note for note in lab.node.status().notes)
 
     with lab:
+        engine.wait_for_proof("waiting")
         pid = engine.unit.pid
         assert is_hashing()
         lab.node.stop_daemon()
@@ -40,6 +41,7 @@ def test_an_engine_serves_without_the_pool_until_a_daemon_has_hashed_its_weights
         lab.node.start_daemon()
         wait_until(is_hashing, 60, lab.node.describe)
         wait_until(lambda: not is_hashing(), HASH_SECONDS, lab.node.describe, POLL_SECONDS)
+        engine.wait_for_proof("right")
         assert ask_right(engine, reference, tokens).pool_tokens == 0, "nothing was saved without the identity"
         assert ask_right(engine, reference, stored_prompt(engine, reference)).pool_tokens > 0
         assert (engine.unit.pid, engine.failed_loads()) == (pid, 0)

@@ -264,7 +264,8 @@ class NodeVerbs:
             is_old_process = view.state is UnitState.READY and not _is_outcome(action, before, view)
             was_given_up = restart is not None and restart.state == "failed" and is_old_process
             only_master_runs_unit = standby or cannot_restart
-            needs_operator = port_is_taken or stays_blocked or is_halted
+            is_kept_stopped = view.state is UnitState.STOPPED and node.is_stopped_by_proof(unit_id)
+            needs_operator = port_is_taken or stays_blocked or is_halted or is_kept_stopped
             waits_in_vain = only_master_runs_unit or needs_operator or was_given_up
             if settled or waits_in_vain or deadline.has_passed(monotonic_seconds()):
                 if restart is not None and is_queued and restart.detail:
