@@ -176,7 +176,11 @@ class Wiring:
         self.multi_host = MultiHostEngines(node)
         self.guards = GuardWatch(node, self.multi_host.other_parts)
         self.gateway = gateway = GatewayMembership(
-            node, self._why_unfit, engines.hangs.suspicion, self.starts.old_worker
+            node,
+            self._why_unfit,
+            engines.hangs.suspicion,
+            self.starts.old_worker,
+            self.hit_proofs.should_clients_wait,
         )
         self.traffic = traffic = TrafficMonitor(node, gateway, engines.scraper)
         self.verdicts = ClientVerdicts(node, self.attempts.record, traffic)

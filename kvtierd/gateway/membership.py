@@ -65,6 +65,7 @@ class GatewayMembership:
         unfit: Returns why a running engine cannot serve, else "".
         suspect: Returns why it may be hung, else "".
         old_worker: Returns its entry if it was started with older settings than the plan's.
+        awaits_proof: Returns whether its first clients should wait a moment for the proof of its hits.
 
     Attributes:
         local: The gateway's side on this node.
@@ -78,7 +79,10 @@ class GatewayMembership:
         unfit: Callable[[str], str],
         suspect: Callable[[str], str] = lambda _: "",
         old_worker: Callable[[str], Worker | None] = lambda _: None,
+        awaits_proof: Callable[[str], bool] = lambda _: False,
     ) -> None:
+        self._awaits_proof = awaits_proof
+        self._held_back: set[str] = set()  # the units that were left out for that in the last round
         self._old_worker = old_worker
         self._node = node
         self.local = LocalGateway(node)
@@ -120,6 +124,7 @@ class GatewayMembership:
             self._usable_seconds = now
         before = self._entries
         claim = self._reported_claim
+        self._held_back = set()
         self._entries = self._next_entries(plan) if plan is not None else {}
         self._reported_claim = self.claim
         for unit, entry in self._entries.items():
@@ -156,6 +161,11 @@ class GatewayMembership:
         before = self._entries or {
             e.unit: e for e in self.local.reports.get(self.local.name, WorkerReport()).engines
         }
+        views = [view for view in self._node.supervisor.views() if view.kind == "engine"]
+        # A run that was listed has clients, so its proof will not flush it. It may be its model's only engine.
+        listed_runs = {entry.run_id for entry in before.values() if entry.worker is not None}
+        unlisted = [view.id for view in views if (view.id, view.instance) not in listed_runs]
+        self._held_back = set(filter(self._awaits_proof, unlisted))
         return {
             view.id: next_engine_entry(
                 view,
@@ -163,11 +173,10 @@ class GatewayMembership:
                 before.get(view.id),
                 now_unix_seconds=unix_seconds(),
                 draining=(view.id, view.instance) in self._withdrawn,
-                unfit=self._unfit(view.id),
+                unfit="its hits are being proved" if view.id in self._held_back else self._unfit(view.id),
                 suspect=self._suspect(view.id),
             )
-            for view in self._node.supervisor.views()
-            if view.kind == "engine"
+            for view in views
         }
 
     def _planned_worker(self, plan: GatewayPlan, view: UnitView) -> Worker | str:
@@ -309,9 +318,10 @@ class GatewayMembership:
         return entry is not None and (entry.listing != "out" or entry.run_id in self._withdrawn)
 
     def is_joining(self, unit: str) -> bool:
-        """Returns whether the engine was listed within ``CONFIRM_SECONDS`` and a gateway has yet to confirm that."""
+        """Returns whether the engine is about to be listed, or was within ``CONFIRM_SECONDS`` and is not confirmed yet."""
         entry = self._entries.get(unit)
-        return bool(
+        # Without the first, a rolling restart would stop the next engine while this one is still left out.
+        return unit in self._held_back or bool(
             entry
             and entry.listing == "in"
             and self._has_changed_recently(unit)

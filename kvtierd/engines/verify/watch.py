@@ -360,20 +360,21 @@ class HitProofWatch:
 
     def why_unfit(self, unit_id: str) -> str:
         """Returns why a gateway must send the engine no client now, or ""."""
-        node = self._node
-        planned = node.plan.unit(unit_id) if node.plan else None
-        if planned is None or unit_id not in node.proofs.records:
-            return ""
-        spec = node.supervisor.running_spec(planned)
-        if node.proofs.why_convicted(unit_id):
-            has_pool = self._convictions.still_has_pool(spec)
-            return "its hits are wrong, and it still has the pool" if has_pool else ""
-        is_withheld = bool(self.probe_field(unit_id)) and can_close_pool(spec)
-        if is_withheld or not node.is_being_proved(unit_id):
-            return ""
+        spec = self._find_running_spec(unit_id) if self._node.proofs.why_convicted(unit_id) else None
+        has_pool = spec is not None and self._convictions.still_has_pool(spec)
+        return "its hits are wrong, and it still has the pool" if has_pool else ""
+
+    def should_clients_wait(self, unit_id: str) -> bool:
+        """Returns whether the engine's first proof is young, and no guard keeps clients from the pool meanwhile."""
+        spec = self._find_running_spec(unit_id) if self._node.is_being_proved(unit_id) else None
+        if spec is None or (self.probe_field(unit_id) and can_close_pool(spec)):
+            return False
         began_seconds = self._run_of(unit_id).first_began_seconds
-        is_overdue = began_seconds is not None and monotonic_seconds() - began_seconds > GATEWAY_WAIT_SECONDS
-        return "" if is_overdue else "its hits are being proved"
+        return began_seconds is None or monotonic_seconds() - began_seconds <= GATEWAY_WAIT_SECONDS
+
+    def _find_running_spec(self, unit_id: str) -> UnitSpec | None:
+        planned = self._node.plan.unit(unit_id) if self._node.plan else None
+        return planned and self._node.supervisor.running_spec(planned)
 
     def problems(self) -> Iterator[str]:
         node = self._node
@@ -401,10 +402,10 @@ class HitProofWatch:
     def _list_running(self) -> Iterator[tuple[UnitSpec, ProofRecord]]:
         node = self._node
         for unit_id, record in sorted(node.proofs.records.items()):
-            planned = node.plan.unit(unit_id) if node.plan else None
+            spec = self._find_running_spec(unit_id)
             view = node.view(unit_id)
-            if planned is not None and view is not None and view.pid is not None:
-                yield node.supervisor.running_spec(planned), record
+            if spec is not None and view is not None and view.pid is not None:
+                yield spec, record
 
 
 def _is_decode_engine(spec: UnitSpec) -> bool:

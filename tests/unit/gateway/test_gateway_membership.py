@@ -41,7 +41,10 @@ class NodeBehindGateway:
     def new_daemon(self):
         plugins = mock_of(PluginSet, gateways={"smg": SmgDriver()}, drivers={})
         self.node = make_node(self.file.parent, A, B, GATEWAY, plugins=plugins)
-        self.gateway = gateway.GatewayMembership(self.node, lambda _: "")
+        self.being_proved = set()
+        self.gateway = gateway.GatewayMembership(
+            self.node, lambda _: "", awaits_proof=self.being_proved.__contains__
+        )
         self.scheduler = SchedulerLab(self.node, self.gateway).scheduler
         workers = {unit: Worker(id=unit[-1], url=f"http://{unit}:1") for unit in (A, B)}
         change_plan(
@@ -88,6 +91,25 @@ async def test_the_next_restart_waits_until_the_gateway_routes_to_the_last(lab):
     lab.frozen = None
     await lab.reach("in", "in")
     assert (lab.step(), first.state) == ([B], "done")
+
+
+async def test_the_next_restart_waits_while_the_last_engine_is_left_out_for_its_proof(lab):
+    first, _ = (lab.node.queue_restart(Restart(unit, "operator", "", drain=False)) for unit in (A, B))
+    assert lab.step() == [A]
+    lab.being_proved.add(A)
+    lab.node.supervisor.show(A, run="2")
+    await lab.reach("out", "in")
+    assert (lab.step(), first.state) == ([], "running")
+    lab.being_proved.clear()
+    await lab.reach("in", "in")
+    assert (lab.step(), first.state) == ([B], "done")
+
+
+async def test_a_late_proof_takes_no_engine_from_its_clients(lab):
+    lab.being_proved.add(A)
+    lab.gateway.run_round()
+    assert lab.gateway.is_listed(A)
+    assert not lab.gateway.is_joining(A)
 
 
 async def test_a_draining_engine_goes_back_in_when_the_other_one_crashes(lab):
