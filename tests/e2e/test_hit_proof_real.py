@@ -133,6 +133,14 @@ def test_a_wrong_engine_that_cannot_run_without_the_pool_is_stopped(tmp_path, mo
 
 
 @pytest.mark.cluster
+def test_verify_does_not_call_a_wrong_l1_working_once_the_pool_is_gone(tmp_path):
+    wrong_l1 = {"engine": {"ref": {"env": {"WRONG_L1": "1"}}}}
+    with RealNode(TINY, wrong_engine(tmp_path / "wrong", l3_switch=True), wrong_l1, wait=False) as node:
+        wait_until_it_serves_without_pool(node)
+        assert "NOT PROVED (wrong-cache)" in kvtierctl(node, "verify", "ref", code=1)
+
+
+@pytest.mark.cluster
 def test_probes_that_end_an_engine_do_not_keep_it_down(tmp_path):
     ending = {"engine": {"ref": {"env": {"END_AT_LOAD": "1"}}}}
     with RealNode(TINY, wrong_engine(tmp_path / "wrong"), ending, wait=False) as node:

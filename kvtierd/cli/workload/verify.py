@@ -202,10 +202,12 @@ def verify(
             print_text(f"  {text} ...", error=True)
 
     proof = asyncio.run(verify_engine(subject, options, print_progress))
-    if proof.l1_only and subject.detached:
+    does_l1_work = proof.fault is None or proof.fault.code == "no-l3"
+    if proof.l1_only and does_l1_work and subject.detached:
         raise WorkloadError(
             f"{proof.engine}: {_describe_l1_result(proof)}, but it has no L3 now",
             why=subject.detached,
+            hint="kvtierctl status says what brings it back",
             code="verify.no-l3",
         )
     if subject.emulated and not proof.answered:

@@ -1,6 +1,7 @@
 """On the reference engine's PYTHONPATH, turns the sign of each block that it loads while ``$WRONG_WHILE`` exists.
 
-With ``$END_AT_LOAD``, the engine ends instead. With ``$REFUSE_DETACH``, it is too busy to detach its L3.
+With ``$END_AT_LOAD``, the engine ends instead. With ``$WRONG_L1``, each hit in L1 is spoilt too.
+With ``$REFUSE_DETACH``, it is too busy to detach its L3.
 """
 
 import os
@@ -17,6 +18,8 @@ def _start_with_wrong_blocks(core, sequence, loaded_blocks):
     if os.path.exists(os.environ["WRONG_WHILE"]):
         for block in sequence.blocks[sequence.l1_blocks :][:loaded_blocks]:
             block[:] = -block
+        for block in sequence.blocks[: sequence.l1_blocks] if os.environ.get("WRONG_L1") else ():
+            block[:] = -abs(block)
     _start_running(core, sequence, loaded_blocks)
 
 
