@@ -141,7 +141,7 @@ async def test_a_state_is_hashed_once_for_all_engines_and_later_daemons(store, t
 
 @pytest.mark.slow
 async def test_a_file_that_has_changed_since_its_stamp_gets_no_hash(store, model):
-    await asyncio.sleep(weight_samples.SETTLED_SECONDS)
+    await asyncio.sleep(weight_samples.SETTLED_SECONDS)  # real time: only a settled file has a stamp
     files = (await read(store, model)).sources.files
     flip(model / SHARD, -TENSOR_BYTES // 4)
     with pytest.raises(HostError, match=f"{SHARD} has changed"):
