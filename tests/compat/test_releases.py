@@ -82,6 +82,8 @@ def check_the_endpoints_restart(node, *, keeps_blocks):
         node.restart_engine()
         return ask(url, prompt).usage["kvtier"]["l3_tokens"] > 0
 
+    # verify has filled the pool, so the next start's proof of hits could evict the prompt.
+    node.kvtierctl_of(node.python, "purge --yes")
     ask(url, prompt)
     wait_until(is_served_from_the_pool, PATIENCE_SECONDS, "the prompt is stored")
     engine_pid = node.unit_pids()[ENGINE]
