@@ -164,9 +164,11 @@ class LateIdentities:
             if _list_stamps(now.sources.files) != _list_stamps(pending.sources.files):
                 raise HostError(now.problem or "they were changed or touched after its start")
             hashed = await identities.hasher.add_hashes(pending.sources.files, pending.user)
-            whole_id, problem = pending.sources.whole_id(hashed), ""
+            whole_id = pending.sources.whole_id(hashed)
+            problem = ""
         except HostError as error:
-            whole_id, problem = UNNAMED_WEIGHTS, describe_unreadable(error.message)
+            whole_id = UNNAMED_WEIGHTS
+            problem = describe_unreadable(error.message)
         started = identities.identity_at_start(spec)
         identities.record(
             spec, dataclasses.replace(started, weights_v3=whole_id, problem=problem, pending=None)

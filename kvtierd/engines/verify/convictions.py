@@ -14,6 +14,7 @@ from kvtierd.engines.verify.peer_proofs import find_head_node
 from kvtierd.errors import UnitError
 from kvtierd.node.state import Node
 from kvtierd.node.stores.detached_engines import HIT_PROOF
+from kvtierd.node.stores.hit_proofs import ProofRecord
 from kvtierd.plan.engines.pool_wait import why_needs_pool
 from kvtierd.plan.model import UnitSpec
 
@@ -43,7 +44,7 @@ def choose_remedy(node: Node, planned: UnitSpec) -> Remedy | None:
         return None  # it does as its head does
     if can_close_pool(planned):
         return Remedy.CLOSE
-    if _has_l3_switch(planned) and not record.has_detach_failed:
+    if _can_detach(planned, record):
         return Remedy.DETACH
     driver = node.plugins.drivers.get(planned.plugin or "")
     has_l3_of_its_head = node.spanned_nodes(planned)[:1] not in {(), (node.name,)}
@@ -52,8 +53,9 @@ def choose_remedy(node: Node, planned: UnitSpec) -> Remedy | None:
     return Remedy.RESTART
 
 
-def _has_l3_switch(spec: UnitSpec) -> bool:
-    return spec.talk is not None and bool(spec.talk.l3_detach)
+def _can_detach(spec: UnitSpec, record: ProofRecord) -> bool:
+    has_l3_switch = spec.talk is not None and bool(spec.talk.l3_detach)
+    return has_l3_switch and not record.has_detach_failed
 
 
 class Convictions:
@@ -77,7 +79,7 @@ class Convictions:
             if record.was_open:
                 self._heal(spec.id)
             proofs.update(spec.id, is_healed=True)
-        if _has_l3_switch(spec) and not record.has_detach_failed and self.still_has_pool(spec):
+        if _can_detach(spec, record) and self.still_has_pool(spec):
             self._jobs[spec.id].start(self._detach, spec.id)
 
     async def _detach(self, unit_id: str) -> None:
