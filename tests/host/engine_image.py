@@ -55,7 +55,7 @@ def built() -> Path:
     sources += [*STAND_INS.glob("driver/*.c"), *STAND_INS.glob("cann/*"), *STAND_INS.glob("engine/*.py")]
     digest = hashlib.sha256(b"".join(source.read_bytes() for source in sorted(sources)))
     digest.update(repr([importlib.metadata.version(name) for name in libraries]).encode())
-    name = f"host/image-{suite()}-{platform.machine()}-{X_Y}-{digest.hexdigest()[:12]}"
+    name = f"host/image-{suite()}-{platform.machine()}-{platform.python_version()}-{digest.hexdigest()[:12]}"
     return cached(name, lambda directory: _build(directory, libraries))
 
 
