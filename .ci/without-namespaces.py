@@ -1,4 +1,4 @@
-"""without-namespaces.py COMMAND...: runs a command that may not unshare or mount, as in a default container."""
+"""without-namespaces.py COMMAND...: runs a command as a default container does: no unshare, mount or nft."""
 
 import ctypes
 import errno
@@ -8,6 +8,8 @@ import sys
 
 # The numbers of unshare, setns and mount.
 REFUSED_CALLS = {"x86_64": (272, 308, 165), "aarch64": (97, 268, 40)}
+CAP_NET_ADMIN = 12
+PR_CAPBSET_DROP = 24
 PR_SET_SECCOMP = 22
 PR_SET_NO_NEW_PRIVS = 38
 SECCOMP_MODE_FILTER = 2
@@ -36,6 +38,7 @@ def _install_filter() -> None:
     _libc.prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, program, 0, 0)
 
 
+_libc.prctl(PR_CAPBSET_DROP, CAP_NET_ADMIN, 0, 0, 0)  # it fails without root, who alone has that
 _install_filter()
 if _libc.unshare(0) == 0:  # without flags it succeeds for everybody, unless the filter works
     sys.exit("without-namespaces.py: this kernel does not filter system calls")

@@ -1,4 +1,4 @@
-"""Pytest hooks for real nodes: a failure keeps their logs, and no node outlives the session."""
+"""Pytest hooks for real nodes: a failure keeps their logs, no node outlives the session, and none changes the firewall."""
 
 from __future__ import annotations
 
@@ -6,7 +6,12 @@ from collections.abc import Generator
 
 import pytest
 
+from tests.support.firewall import guard_machine_firewall
 from tests.support.nodes import OPEN_NODES
+
+
+def pytest_configure() -> None:
+    guard_machine_firewall()
 
 
 @pytest.hookimpl(wrapper=True)
