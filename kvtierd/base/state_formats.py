@@ -68,6 +68,11 @@ HIT_PROOFS = StateFormat(
     holds="the last proof of each engine's hits, and the key of its probes",
     when_lost="no engine is proved before its next start, and one that was convicted gets the pool again then",
 )
+CLOSED_PORTS = StateFormat(
+    "closed-ports.json",
+    holds="the ports that the packet filter closes here and on peers, and the accounts in the units' containers",
+    when_lost="they are found again; gone: an engine that runs is not closed before its next start, and status says so",
+)
 LOG_POSITIONS = StateFormat(
     "log-positions.json",
     holds="how far MemCache's logs were read",

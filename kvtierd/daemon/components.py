@@ -56,6 +56,15 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             close_stage=CloseStage.SUPERVISOR,
         ),
         Component(
+            name="packet-filter",
+            step=parts.port_filter.run_round,
+            topic=Topic.HOST,
+            problems=parts.port_filter.problems,
+            notes=parts.port_filter.notes,
+            cancel=parts.port_filter.cancel,
+            close=parts.port_filter.close,
+        ),
+        Component(
             name="attempts",
             step=parts.attempts.run_round,
             is_safeguard=True,

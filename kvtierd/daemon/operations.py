@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 
 import structlog
 
@@ -43,7 +44,9 @@ class UnitOperations:
         gateway: GatewayMembership,
         scraper: EngineScraper,
         multi_host: MultiHostEngines,
+        update_filter: Callable[[], Awaitable[None]],
     ) -> None:
+        self._update_filter = update_filter
         self._node = node
         self._pool = pool
         self._gateway = gateway
@@ -134,6 +137,7 @@ class UnitOperations:
             await self._stop_together(
                 [v.id for v in node.supervisor.views() if v.kind == kind], deadline, persist
             )
+        await self._update_filter()  # the table goes with the last unit
         if node.plan is not None and node.plan.emulated and not any(v.pid for v in node.supervisor.views()):
             await asyncio.to_thread(cleanup_emulation, emulation_root(node.settings))
 

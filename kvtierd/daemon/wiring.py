@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from pathlib import Path
 
 from kvtierd.base.events import EventLog
-from kvtierd.base.tasks import BackgroundTasks
+from kvtierd.base.tasks import BackgroundTasks, survive_errors
 from kvtierd.cluster.coordination import make_coordination, make_node_facts
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.server import HolderChange, RpcHandlers
@@ -55,6 +55,7 @@ from kvtierd.node.gateway_keys import GatewayKeys
 from kvtierd.node.joining.cluster_entry import ClusterEntry
 from kvtierd.node.planning.inputs import SOCKET_NAME
 from kvtierd.node.pool_fit import PoolFit
+from kvtierd.node.port_filter.keeper import PortFilter
 from kvtierd.node.replanning import Replanner
 from kvtierd.node.restart_queue import Restart, RestartQueue
 from kvtierd.node.settings_watch import SettingsWatch
@@ -211,6 +212,7 @@ class Wiring:
         self.settings_watch = SettingsWatch(node)
         self.replanner = Replanner(node, applier, self.join_cluster)
         self.fit = PoolFit(node, applier)
+        self.port_filter = PortFilter(node, applier)
         self.preconditions = StartPreconditions(
             node,
             pool,
@@ -227,7 +229,9 @@ class Wiring:
         self.copies = CopyMonitor(node, pool, self._count_failed_loads)
         self.ssd = SsdMonitor(node, applier, pool, observer.build_snapshot)
         self.actions = NodeActions(node, applier, pool, self.l3, lambda: observer.snapshot)
-        self.operations = UnitOperations(node, pool, gateway, engines.scraper, self.multi_host)
+        self.operations = UnitOperations(
+            node, pool, gateway, engines.scraper, self.multi_host, self.port_filter.update
+        )
         self.scheduler = RestartScheduler(
             node,
             self.attempts,
@@ -504,6 +508,7 @@ class Wiring:
             part_runs=self.multi_host.local_runs,
             incidents=self.healer.incidents.all,
             proofs=self.hit_proofs.local_facts(),
+            ports=self.port_filter.facts(),
         )
         facts = self.attempts.add_facts(facts)
         facts = self.changes.follower_halts.add_facts(facts)
@@ -528,7 +533,8 @@ class Wiring:
         """Returns the first reason why the unit may not start yet, or ``None``. May begin background checks."""
         cards = self.replanner.why_wait() if spec.kind in {"pool", "engine"} else None
         why = cards or self.multi_host.why_not_start(spec.id)
-        return why or self.preconditions.check_start(spec, views) or self.ssd.request_check_before_start(spec)
+        why = why or self.preconditions.check_start(spec, views) or self.port_filter.why_not_start(spec)
+        return why or self.ssd.request_check_before_start(spec)
 
     def _why_occupied(self, spec: UnitSpec) -> str | None:
         """Returns which other engines have the ports or devices of this start, or ``None``."""
@@ -549,8 +555,10 @@ class Wiring:
         """Prepares the unit's home and removes its markers, then returns the final specification for the start.
 
         That has an old revision's paths, the identity of the weights, the pool behind its guard and a new log tag, where
-        these apply. A gateway's keys are recorded.
+        these apply. A gateway's keys are recorded, and the packet filter is brought up to date.
         """
+        with survive_errors("update the packet filter"):
+            await self.port_filter.update()
         await asyncio.to_thread(homes.prepare_home, self.node.settings.paths.state, spec)
         remove_markers(self.node.state_dir, spec)
         self.healer.clear_guard_report(spec)

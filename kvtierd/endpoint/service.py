@@ -17,7 +17,7 @@ from kvtierd.base.tasks import BackgroundTasks, spawn
 from kvtierd.endpoint.access_log import AccessLog
 from kvtierd.endpoint.activity import ActivitySummary, describe_activity, is_drained, summarize_activity
 from kvtierd.endpoint.config import EndpointConfig, load_config, wants_gate
-from kvtierd.endpoint.connect.admission import AdmissionControl, ChangeSignal, NotAdmitted
+from kvtierd.endpoint.connect.admission import AdmissionControl, ChangeSignal, ClientGone, NotAdmitted
 from kvtierd.endpoint.connect.dial import Dialer
 from kvtierd.endpoint.connect.listeners import BACKLOG
 from kvtierd.endpoint.connect.process_lookup import is_alive
@@ -251,6 +251,8 @@ class EndpointService:
             # The link relays from now on. After an await, or left to the task's callback, it could escape a cut.
             self._admissions.pop(connection, None)
             self._wake_ticker.set()
+        except ClientGone:
+            connection.transport.abort()
         except NotAdmitted as refusal:
             self._refuse(connection, str(refusal))
         except Exception:

@@ -28,6 +28,7 @@ class HostAccess:
         control_server: Makes the server of the control socket.
         rng: Spreads the delays of restarts.
         checks_before_starts: Whether doctor's checks may block a start, or refuse a change.
+        filters_ports: Whether the daemon keeps a table in the packet filter.
         owns_process: Whether the daemon is alone in its process, and so may tune the garbage collector.
     """
 
@@ -37,4 +38,5 @@ class HostAccess:
     control_server: Callable[[Mapping[str, Handler], Path], ControlServer] = ControlServer
     rng: random.Random = dataclasses.field(default_factory=random.Random)
     checks_before_starts: bool = True
+    filters_ports: bool = True
     owns_process: bool = True

@@ -42,6 +42,7 @@ async def check_host(settings: Settings, plan: NodePlan) -> None:
         HostError: an unknown user, a hosts file that cannot be written, or missing files for MemCache's TLS.
     """
     users = [settings.meta.user, *(unit.user for unit in plan.units), *(file.user for file in plan.files)]
+    users += [user for user in settings.meta.client_users if not user.isdecimal()]
     for user in dict.fromkeys(filter(None, users)):
         await asyncio.to_thread(file_owner, user)
     if plan.direct is not None and plan.direct.alias:

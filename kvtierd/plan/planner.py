@@ -45,6 +45,7 @@ from kvtierd.plan.model import (
     UnitSpec,
 )
 from kvtierd.plan.network.addresses import claim_link_ports, plan_addresses
+from kvtierd.plan.network.closed_ports import engines_for_peers, note_needless_networks, wildcard_for
 from kvtierd.plan.network.direct import (
     alias_name,
     check_direct,
@@ -66,6 +67,7 @@ from kvtierd.plan.pool.memory import (
     total_pool_bytes,
 )
 from kvtierd.plan.pool.resize import fit_to_running
+from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.runner.homes import homes_directory
 from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.plan.units import (
@@ -164,6 +166,7 @@ def make_plan(
     )
     # After the failover plans, which a plan with refusals does not get: the caller may withdraw these.
     plan = with_known_failures(plan, context(master))
+    plan = plan.model_copy(update={"notes": (*plan.notes, *note_needless_networks(settings, plan))})
     return with_card_remarks(plan, settings, inventory, owned_pids)
 
 
@@ -493,11 +496,7 @@ def _plan_engines(
     for engine in node.engines:
         if engine.name in skipped:
             continue
-        planned = None
-        if (driver := find_driver(engine, node.drivers, node.remarks)) is not None:
-            own_conf = memcache and memcache.for_engine(engine_id(engine.name))
-            if (context := build_engine_context(node, engine, driver, own_conf)) is not None:
-                planned = plan_engine(driver, engine, context, node.remarks)
+        planned = _ask_driver(node, engine, memcache)
         if planned is None:
             # find_driver, build_engine_context and plan_engine note the reason just before they return None.
             left_out[engine.name] = node.remarks.notes[-1].message
@@ -511,12 +510,38 @@ def _plan_engines(
         unit = engine_id(engine.name)
         setting = f"[[engine]] {engine.name}: port"
         for purpose, port in planned.http_ports.items():
-            node.ports.claim(port, unit, purpose, address=engine.host, setting=setting)
+            node.ports.claim(port, unit, purpose, address=planned.settings.host, setting=setting)
         for purpose, port in planned.launch.extra_ports.items():
             node.ports.claim(port, unit, purpose)
         engines.append(with_environment_and_home(node, planned))
     note_separate_ranks(engines, node.remarks)
     return engines, left_out
+
+
+def _ask_driver(
+    node: NodeContext, engine: EngineSettings, memcache: MemcacheConf | None
+) -> PlannedEngine | None:
+    """Returns the engine as its driver launches it, or ``None`` with a note. It leaves loopback if the peers need that."""
+    driver = find_driver(engine, node.drivers, node.remarks)
+    if driver is None:
+        return None
+    context = build_engine_context(
+        node, engine, driver, memcache and memcache.for_engine(engine_id(engine.name))
+    )
+    if context is None:
+        return None
+    if engine in engines_for_peers(node.settings, node.name) and not node.adjustments.lacks_filter:
+        opened = {"host": wildcard_for(node.settings, node.name)}
+        remarks = Remarks()
+        planned = plan_engine(
+            driver, engine.model_copy(update=opened), context.model_copy(update=opened), remarks
+        )
+        # A further part takes no requests, but may answer health checks on a port that the plan does not list.
+        if planned is None or planned.launch.serves_http:
+            node.remarks.notes += remarks.notes
+            node.remarks.refusals += remarks.refusals
+            return planned
+    return plan_engine(driver, engine, context, node.remarks)
 
 
 def _plan_engine_unit(node: NodeContext, engine: PlannedEngine, pool: PoolPlan) -> UnitSpec:

@@ -23,6 +23,7 @@ _NAME_KEY: Final = ".engine.name"
 _PER_ENGINE_SETTINGS: Final = frozenset({_NAME_KEY, ".engine.port", ".engine.devices"})
 OPTION_COPY_STEM: Final = "old-config"
 OPTION_FILE_KEY: Final = ".engine.args.config"
+_FILTER_SETTINGS = {"allow_from", "client_users"}  # they are in force at once, and no part of a start
 _OPTIONS_PREFIX: Final = ".config"
 _HASH_CHARS: Final = 10
 # The keys of weights and image in ``Values``.
@@ -236,11 +237,12 @@ def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revi
     pool_values = settings.pool.model_dump(mode="json")
     files = tuple(file for file in plan.files if file.path in spec.files)
     if spec.kind in POOL_KINDS:
+        meta_values = settings.meta.model_dump(mode="json", exclude=_FILTER_SETTINGS)
         return Revision(
             spec=spec,
             files=files,
             pool=_connection_id(plan),
-            values=_hashed_values("", {"pool": pool_values, "meta": settings.meta.model_dump(mode="json")}),
+            values=_hashed_values("", {"pool": pool_values, "meta": meta_values}),
         )
     # The plan of the last daemon may have an engine that refused settings lack.
     unknown = EngineSettings.model_construct(name=spec.name, plugin=spec.plugin or "")
@@ -251,11 +253,12 @@ def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revi
     option_copy = PurePosixPath(
         settings.paths.state, "engines", spec.name, OPTION_COPY_STEM + PurePosixPath(option_file).suffix
     )
+    engine_values = engine.model_dump(mode="json", exclude=_FILTER_SETTINGS)
     return Revision(
         spec=spec,
         files=files,
         pool=pool_id(plan),
-        values=_hashed_values("", {"engine": engine.model_dump(mode="json"), "pool": pool_values}),
+        values=_hashed_values("", {"engine": engine_values, "pool": pool_values}),
         model=engine.model,
         role=engine.role,
         image=(engine.image or "") if engine.runner == "docker" else "",

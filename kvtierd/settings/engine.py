@@ -5,10 +5,23 @@ from __future__ import annotations
 import ipaddress
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import BeforeValidator, Field, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, model_validator
 
 from kvtierd.quantities import parse_cpu_list
 from kvtierd.settings.section import AbsolutePath, Duration, Port, RunnerSettings, Size, UnitName
+
+MAX_NETWORKS = 64
+
+
+def _check_network(text: str) -> str:
+    try:
+        ipaddress.ip_network(text, strict=False)
+    except ValueError:
+        raise ValueError("must be an IP address or a network, such as 10.1.0.0/16") from None
+    return text
+
+
+Network = Annotated[str, AfterValidator(_check_network)]
 
 
 class EngineSettings(RunnerSettings):
@@ -41,8 +54,17 @@ class EngineSettings(RunnerSettings):
     )
     host: str = Field(
         "127.0.0.1",
-        description="address that the engine's HTTP server listens on",
-        examples=["127.0.0.1", "0.0.0.0"],
+        description="address that the engine's HTTP server listens on; if this is not set and other nodes have gateways,"
+        " the peers also reach it at the node's address",
+        examples=["127.0.0.1", "10.0.0.1"],
+    )
+    allow_from: tuple[Network, ...] = Field(
+        (),
+        max_length=MAX_NETWORKS,
+        description="networks that may use the engine's own port although it is closed, as behind a gateway with a key;"
+        " 127.0.0.1 stands for every account of this host",
+        examples=[["10.1.0.0/16", "127.0.0.1"]],
+        exclude_if=lambda value: not value,
     )
     user: str | None = Field(
         None,
@@ -128,6 +150,11 @@ class EngineSettings(RunnerSettings):
         description="environment variables in addition to those that kvtierd sets",
         examples=[{"HCCL_BUFFSIZE": "1024"}],
     )
+
+    @property
+    def has_host(self) -> bool:
+        """Whether the operator has written ``host``."""
+        return "host" in self.model_fields_set
 
     @model_validator(mode="after")
     def _check_placement(self) -> Self:

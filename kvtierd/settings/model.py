@@ -313,6 +313,12 @@ class MetaSettings(RunnerSettings):
         " default: kvtierd's own",
         examples=["kvtier-engine"],
     )
+    client_users: tuple[str, ...] = Field(
+        (),
+        description="users, by name or number, whose own programs may use the pool, such as an engine that is run by hand",
+        examples=[["alice"]],
+        exclude_if=lambda value: not value,
+    )
     log_level: Literal["debug", "info", "warn", "error"] = Field("info", description="MemCache's log level")
     lease_ttl: Duration = Field(10.0, description="how long a read lease on a key lasts", examples=["10s"])
     conf: dict[str, str] = Field(

@@ -24,6 +24,9 @@ from kvtierd.control.client import CALL_SECONDS, ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.emulator.memory import cleanup
 from kvtierd.errors import KvtierError
+from kvtierd.host.packet_filter import run_nft
+from kvtierd.host.view import HostView
+from kvtierd.plan.network.filter_table import removal_commands, table_name
 from kvtierd.units.backend import UnitBackend
 from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.systemd.backend import SystemdBackend
@@ -280,6 +283,8 @@ class DemoNode:
             # Before the files go: a unit that was just being started would make them again.
             if self._orphans is not None:
                 self._orphans.kill_all()
+            # The daemon leaves its table to units that outlive it.
+            asyncio.run(run_nft(HostView(), removal_commands(table_name(str(self.directory / "run")))))
             cleanup(self.directory / "run" / "emulation")
             shutil.rmtree(self.directory, ignore_errors=True)
 

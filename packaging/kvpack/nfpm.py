@@ -177,7 +177,9 @@ def prepare_config(
     }
     if package.with_scripts:
         # util-linux has wipefs and partx, for the SSD tier. On Debian it is essential and must not be named.
-        config["recommends"] = ["systemd", "ca-certificates", *(["util-linux"] if form == "rpm" else [])]
+        # No dependency on nftables, so that a host without a repository can be upgraded; status then asks for it.
+        disk_tools = ["util-linux"] if form == "rpm" else []
+        config["recommends"] = ["systemd", "nftables", "ca-certificates", *disk_tools]
         config["provides"] = [INTERPRETER]
         config["suggests"] = ["smartmontools"]  # not recommended: installing it starts a daemon
         config["scripts"] = {

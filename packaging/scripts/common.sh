@@ -56,6 +56,8 @@ stop_everything() {
 cleanup(Path("/run/kvtierd/emulation"))' || true
         fi
     fi
+    # The daemon left it to the units. One with other [paths] has another name, and goes with kvtierctl stop --all.
+    nft delete table inet kvtierd >/dev/null 2>&1 || true
     if command -v systemctl >/dev/null 2>&1; then
         systemctl --no-reload disable kvtierd.service >/dev/null 2>&1 || true
     fi

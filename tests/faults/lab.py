@@ -26,7 +26,7 @@ from tests.support import netns_lab
 from tests.support.cluster_lab import Cluster
 from tests.support.demo_node import kvtierctl
 from tests.support.full_pool import ask_metaservice
-from tests.support.nodes import RealNode
+from tests.support.nodes import OWN_PROGRAMS, RealNode
 from tests.support.private_dev import private_dev
 from tests.support.real_tier import RawClient, RealTier
 from tests.support.waiting import wait_until
@@ -257,7 +257,11 @@ class Lab:
             engines = dict.fromkeys(ENGINES[:count], ENGINE)
         else:
             pool["holders"] = count
-        settings = ({"pool": pool, "meta": meta, "engine": engines, "policy": POLICY}, *self._settings)
+        settings = (
+            {"pool": pool, "meta": meta, "engine": engines, "policy": POLICY},
+            OWN_PROGRAMS,
+            *self._settings,
+        )
         if setup.nodes > 1:
             relays = {"cluster": {"relay_processes": setup.relays or 1}}  # 1 is the endpoint itself
             if netns_lab.why_not() is None:

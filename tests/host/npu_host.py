@@ -25,7 +25,7 @@ from tests.host.stand_ins.driver import ascend_hal
 from tests.support.guest import Guest, image
 from tests.support.installed import debs
 
-GUEST = ("containers", "python3,curl,docker.io,podman,runc,libstdc++6")
+GUEST = ("containers", "python3,curl,docker.io,podman,runc,libstdc++6,firewalld,iptables")
 MODEL = "/data/weights/Qwen3-8B"
 POOL = """
 [pool]
@@ -47,7 +47,7 @@ DOCKERD = {"bridge": "none", "iptables": False, "ip-forward": False, "ip-masq": 
 PODMAN = '[containers]\npids_limit = 0\nnetns = "host"\ndefault_ulimits = []\n[engine]\nruntime = "runc"\n'
 _UNUSED = (
     "podman.service", "podman.socket", "podman-restart.service", "podman-auto-update.service",
-    "podman-auto-update.timer", "apt-daily.timer", "apt-daily-upgrade.timer", "console-getty.service",
+    "podman-auto-update.timer", "apt-daily.timer", "apt-daily-upgrade.timer", "console-getty.service", "firewalld.service",
 )  # fmt: skip
 _CAP_SYS_RESOURCE = 24
 _NUMBERS = itertools.count()

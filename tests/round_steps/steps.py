@@ -34,6 +34,7 @@ TEST_OF_STEP = {
     "attempts": _HALT,
     "unapplied-edits": "tests/rollouts/test_rollouts.py::test_transcript[unapplied_edit_of_the_only_engine_goes_back]",
     "traffic": "tests/rollouts/test_rollouts.py::test_transcript[gateway_key_that_clients_lack]",
+    "packet-filter": "tests/e2e/test_strangers_real.py::test_only_units_and_named_users_may_use_the_pool",
     "client-verdicts": "tests/rollouts/test_rollouts.py::test_transcript[change_that_turns_clients_away_is_halted]",
     "pool-fit": _POOL + "test_a_pool_outgrows_its_old_ceilings_when_all_its_units_have_stopped",
     "cards": _ROUND + "test_a_card_that_fails_while_nothing_starts_is_a_problem",

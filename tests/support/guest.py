@@ -29,10 +29,8 @@ runs_the_checkout = pytest.mark.skipif(
     ROOT.is_relative_to("/tmp") or ROOT.is_relative_to("/var/tmp"),
     reason="the service's PrivateTmp hides this checkout: clone it outside /tmp and /var/tmp",
 )
-PACKAGES = (
-    "systemd,systemd-sysv,dbus,iproute2,procps,init-system-helpers,adduser,python3-minimal,libpython3-stdlib"
-)
-IMAGE_VERSION = 1  # one more when PACKAGES change
+PACKAGES = "systemd,systemd-sysv,dbus,iproute2,nftables,procps,init-system-helpers,adduser,python3-minimal,libpython3-stdlib"
+IMAGE_VERSION = 2  # one more when PACKAGES change
 # For tests of the packages: all of Python, as the .deb asks for it; rpm and dnf, which only know what they installed.
 INSTALLING = ("installing", "python3,rpm,dnf")
 BOOT_SECONDS = 180.0

@@ -27,14 +27,17 @@ from typing import Any
 import tomlkit
 
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.endpoint.connect.accounts import ACCOUNTS_FILE_NAME, read_accounts
 from kvtierd.errors import KvtierError
 from kvtierd.workload.demo import DemoNode, free_ports
 from kvtierd.workload.signals import ignore_stop_signals
 from tests.support import failure_logs
-from tests.support.waiting import LONGEST_SECONDS
+from tests.support.firewall import guard_machine_firewall
+from tests.support.waiting import LONGEST_SECONDS, PATIENCE_SECONDS, wait_until
 
 SettingsData = Mapping[str, Any]
 MAX_EVENTS = 40
+OWN_PROGRAMS = {"meta": {"client_users": [str(os.geteuid())]}}
 OPEN_NODES: list[RealNode] = []
 
 
@@ -78,6 +81,7 @@ class RealNode(DemoNode):
     """
 
     def __init__(self, *settings: SettingsData, orderly: bool = False, **options: Any) -> None:
+        guard_machine_firewall()
         super().__init__(lambda _obstacle: None, pool="64MiB", orderly=orderly, **options)
         OPEN_NODES.append(self)
         self.name = "demo"
@@ -114,6 +118,19 @@ class RealNode(DemoNode):
         directory = self.directory / "conf.d"
         directory.mkdir(exist_ok=True)
         (directory / f"{name}.toml").write_text(to_toml(settings))
+
+    def admit_own_programs(self) -> None:
+        """Lets the test's own processes use the pool, if the running node would refuse them."""
+        accounts_file = self.directory / "run" / ACCOUNTS_FILE_NAME
+
+        def is_admitted() -> bool:
+            accounts = read_accounts(accounts_file)
+            return accounts is None or os.geteuid() in accounts.client_uids
+
+        if not is_admitted():
+            self.write_drop_in("clients", OWN_PROGRAMS)
+            self.client.reload()
+            wait_until(is_admitted, PATIENCE_SECONDS, "the endpoint's new accounts")
 
     def port_of(self, engine: str) -> int:
         port: int = self.read_settings()["engine"][engine]["port"]

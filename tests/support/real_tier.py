@@ -40,7 +40,8 @@ from kvtierd.emulator.memory import cleanup
 from kvtierd.errors import MemcacheError
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.hardware import series_env
-from kvtierd.workload.demo import DemoNode, free_ports
+from kvtierd.workload.demo import free_ports
+from tests.support.nodes import RealNode
 from tests.support.waiting import LONGEST_SECONDS, wait_until
 
 SCRIPTS = Path(kvtierd.memcache.__file__).parent
@@ -346,8 +347,9 @@ class RealTier:
         }
         return self._write_conf("mmc-meta.conf", keys)
 
-    def join(self, node: DemoNode) -> None:
+    def join(self, node: RealNode) -> None:
         """Makes its clients members of the pool that a daemon runs, with that pool's ceilings."""
+        node.admit_own_programs()
         conf = (node.directory / "state" / "conf" / "mmc-local.conf").read_text()
         self.client_meta_port, self.client_store_port = node.port, node.store_port
         self.world_size = int(re.findall(r"world_size = (\d+)", conf)[0])

@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from kvtierd.plan.network.closed_ports import PortFacts
 from kvtierd.plan.shares import EngineShare
 
 # ``EngineKeys.running`` of an engine whose keys do not identify its weights. The value is sent to peers.
@@ -246,6 +247,7 @@ class NodeFacts:
         takes_turns: It announces each planned stop in ``attempts``; a node before 0.5 announces only changes.
         disproved_attempts: The ids of failed attempts with whose values a unit has served.
         follower_halts: By unit, why the change of a multi-host engine's follower on this node is halted.
+        ports: For the peers' packet filters; ``None`` until it has looked.
     """
 
     node: str
@@ -283,6 +285,7 @@ class NodeFacts:
     linked_ranks: tuple[int, ...] = ()
     follower_halts: Mapping[str, str] = dataclasses.field(default_factory=dict)
     proofs: tuple[ProofFacts, ...] = ()
+    ports: PortFacts | None = None
 
 
 def describe_mismatches(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> tuple[str, ...]:

@@ -41,7 +41,9 @@ from kvtierd.cluster.peers.facts import (
 )
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
+from kvtierd.plan.network.closed_ports import PortFacts
 from kvtierd.plan.shares import EngineShare
+from kvtierd.settings.engine import MAX_NETWORKS
 
 # The package and service name in peers.proto.
 SERVICE = "kvtierd.v1.Peers"
@@ -54,6 +56,8 @@ MAX_RANKS = 1024  # the largest world_size
 MAX_HOLDERS = 64  # added ones, of a node
 MAX_ENGINES = 64  # of a node
 MAX_ATTEMPTS = 512  # of a node; above what ``rollout.records`` keeps for that many engines
+MAX_CLOSED_PORTS = 256  # of a node: its engines and their ranks
+MAX_ADDRESSES = 64  # of a node
 MAX_SERVICES = 16
 MAX_PROBLEMS = 8  # in a node's summary, which has at most as many notes
 MAX_TIERS = 8
@@ -325,6 +329,7 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         engine_keys=[_keys_to_wire(keys) for keys in facts.engine_keys[:MAX_ENGINES]],
         part_runs=[_part_run_to_wire(run) for run in facts.part_runs[:MAX_ENGINES]],
         proofs=[pb.ProofFacts(**proof._asdict()) for proof in facts.proofs[:MAX_ENGINES]],
+        ports=None if facts.ports is None else _ports_to_wire(facts.ports),
         shared_settings=facts.shared_settings,
         max_rank_bytes=facts.max_rank_bytes,
         members_run=facts.members_run,
@@ -478,6 +483,7 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
             map(_part_run_from_wire, validate_count("runs of parts", wire.part_runs, MAX_ENGINES))
         ),
         proofs=tuple(map(_proof_from_wire, validate_count("proofs", wire.proofs, MAX_ENGINES))),
+        ports=_ports_from_wire(wire.ports) if wire.HasField("ports") else None,
         shared_settings={
             validate_text("key", key): validate_text("value", value)
             for key, value in validate_count(
@@ -569,6 +575,34 @@ def _incident_from_wire(wire: pb.Incident) -> Incident:
         },
         hands_over=wire.hands_over,
     )
+
+
+def _ports_to_wire(facts: PortFacts) -> pb.PortFacts:
+    ports = [
+        pb.PortFacts.ClosedPort(
+            unit=port.unit, address=port.address, port=port.port, allow_from=port.allow_from
+        )
+        for port in facts.ports[:MAX_CLOSED_PORTS]
+    ]
+    return pb.PortFacts(addresses=facts.addresses[:MAX_ADDRESSES], ports=ports)
+
+
+def _ports_from_wire(wire: pb.PortFacts) -> PortFacts:
+    """Validates and decodes a node's addresses and closed ports. Raises ``cluster.malformed``."""
+    ports = [
+        {
+            "unit": validate_text("unit", port.unit),
+            "address": port.address,
+            "port": port.port,
+            "allow_from": tuple(validate_count("networks", port.allow_from, MAX_NETWORKS)),
+        }
+        for port in validate_count("closed ports", wire.ports, MAX_CLOSED_PORTS)
+    ]
+    addresses = tuple(validate_count("addresses", wire.addresses, MAX_ADDRESSES))
+    try:
+        return PortFacts.model_validate({"addresses": addresses, "ports": ports})
+    except ValueError:
+        raise malformed_error("an address or a port of the packet filter is invalid") from None
 
 
 def _proof_from_wire(wire: pb.ProofFacts) -> ProofFacts:

@@ -26,11 +26,18 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Container, Iterator
+from typing import TypeVar, TypeVarTuple
 
 from kvtierd.endpoint.clients import ClientProcess, ProcessIdentity
 from kvtierd.endpoint.config import EndpointConfig
+from kvtierd.endpoint.connect.accounts import (
+    ACCOUNTS_FILE_NAME,
+    HOW_TO_ADMIT,
+    is_clearly_foreign,
+    read_accounts,
+)
 from kvtierd.endpoint.connect.dial import Dialer, HopRefused, MetaGoneError
-from kvtierd.endpoint.connect.process_lookup import HostPort, find_client, is_alive
+from kvtierd.endpoint.connect.process_lookup import HostPort, find_client, find_socket, is_alive
 from kvtierd.endpoint.connect.watcher import MetaWatcher
 from kvtierd.endpoint.gate.list_status import ListStatusRecorder
 from kvtierd.endpoint.gate.tap import GatePort
@@ -50,10 +57,18 @@ HOP_RETRY_SECONDS = 0.25
 MAX_CARRY_SECONDS = 0.3  # then a caller has waited long enough for the MetaService to come back
 RECHECK_SECONDS = 0.5
 HELLO_SECONDS = 0.1  # a client of the config store sends its handshake at once
+UNKNOWN_ACCOUNT_SECONDS = 10.0  # the daemon looks into a starting container twice a second
+
+_Arguments = TypeVarTuple("_Arguments")
+_Result = TypeVar("_Result")
 
 
 class NotAdmitted(Exception):  # noqa: N818
     """The connection is refused admission; the message says why."""
+
+
+class ClientGone(NotAdmitted):
+    """The client has closed its socket already, as a readiness probe does."""
 
 
 class ChangeSignal:
@@ -93,6 +108,7 @@ class AdmissionControl:
         self._after_saving = after_saving
         self._gate = gate
         self._config = config
+        self._accounts_file = config.control_socket.with_name(ACCOUNTS_FILE_NAME)
         self._state = state
         self._dialer = dialer
         self._watcher = watcher
@@ -125,18 +141,50 @@ class AdmissionControl:
     async def _identify_client(self, connection: ClientConnection) -> ClientProcess:
         """Finds the connection's process in a worker thread, and returns its entry in the client table.
 
-        Creates a missing entry. Raises ``NotAdmitted`` if the endpoint is stopping.
+        Creates a missing entry. Raises ``NotAdmitted`` for a stranger, and if the endpoint is stopping.
         """
         remote: HostPort = connection.transport.get_extra_info("peername")[:2]
         local: HostPort = connection.transport.get_extra_info("sockname")[:2]
         client_pids = [c.identity.pid for c in self._state.clients if c.identity.is_process]
+        # Before the search for its process, which a stranger could keep busy.
+        uid = await self._check_account(remote, local)
+        identity, name = await self._look_up(find_client, remote, local, client_pids)
+        known = self._state.clients.get(identity)
+        # A member stays one: without its memory, the others' loads would fail.
+        is_member = known is not None and known.joined
+        if identity.is_process and not is_member and await self._is_stranger(identity.pid, uid):
+            raise NotAdmitted(f"{name} (pid {identity.pid}) is no unit of this node; {HOW_TO_ADMIT}")
+        return self._state.clients.get_or_create(identity, name, time.time())
+
+    async def _is_stranger(self, pid: int, uid: int | None) -> bool:
+        accounts = read_accounts(self._accounts_file)
+        if accounts is None or uid in accounts.client_uids:
+            return False
+        return await self._look_up(is_clearly_foreign, pid, accounts.conf_directory)
+
+    async def _check_account(self, remote: HostPort, local: HostPort) -> int | None:
+        """Returns the client's uid; ``None`` if the kernel does not tell. Raises ``NotAdmitted`` for another account."""
+        owner = find_socket(remote, local)
+        deadline = time.monotonic() + UNKNOWN_ACCOUNT_SECONDS
+        while owner is not None and (accounts := read_accounts(self._accounts_file)) is not None:
+            # A client could send its calls and close, since some kernels then name root as the socket's owner.
+            if not owner.inode:
+                raise ClientGone
+            if owner.uid in (*accounts.uids, *accounts.client_uids):
+                break
+            if not accounts.is_incomplete or time.monotonic() >= deadline:
+                raise NotAdmitted(f"uid {owner.uid} runs no unit of this node; {HOW_TO_ADMIT}")
+            await asyncio.sleep(RETRY_SECONDS)
+        return None if owner is None else owner.uid
+
+    async def _look_up(self, function: Callable[[*_Arguments], _Result], *arguments: *_Arguments) -> _Result:
+        """Calls a function that reads /proc in the worker thread. Raises ``NotAdmitted`` if the endpoint is stopping."""
         try:
-            identity, name = await asyncio.get_running_loop().run_in_executor(
-                self._lookup_executor, find_client, remote, local, client_pids
+            return await asyncio.get_running_loop().run_in_executor(
+                self._lookup_executor, function, *arguments
             )
         except RuntimeError:  # the executor is closing
             raise NotAdmitted("the endpoint is stopping") from None
-        return self._state.clients.get_or_create(identity, name, time.time())
 
     # -- the meta port ---------------------------------------------------------------------------
 

@@ -14,6 +14,7 @@ import socket
 import struct
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 from kvtierd.base.liveness import is_zombie
 from kvtierd.base.sockets import listeners_on
@@ -26,8 +27,8 @@ _NETLINK_SOCK_DIAG = 4
 _NLMSG_HEADER = struct.Struct("=IHHII")
 _ANY_STATE = 0xFFFF_FFFF
 _NO_COOKIE = b"\xff" * 8
-# Of ``idiag_inode`` in the ``struct inet_diag_msg`` that follows the header.
-_INODE_OFFSET = _NLMSG_HEADER.size + 68
+# Of ``idiag_uid`` and ``idiag_inode`` in the ``struct inet_diag_msg`` that follows the header.
+_OWNER_OFFSET = _NLMSG_HEADER.size + 64
 _MAX_PROCESSES = 100_000
 
 HostPort = tuple[str, int]
@@ -35,8 +36,15 @@ HostPort = tuple[str, int]
 _recent_sockets: collections.deque[tuple[int, int]] = collections.deque(maxlen=512)
 
 
-def socket_inode(local: HostPort, remote: HostPort) -> int | None:
-    """Returns the inode of this host's TCP socket from ``local`` to ``remote``, or ``None`` if not found."""
+class SocketOwner(NamedTuple):
+    """Who has made a socket. ``inode`` is 0 once it is closed, and ``uid`` then means nothing."""
+
+    uid: int
+    inode: int
+
+
+def find_socket(local: HostPort, remote: HostPort) -> SocketOwner | None:
+    """Returns the owner of this host's TCP socket from ``local`` to ``remote``, or ``None`` if not found."""
     try:
         family = socket.AF_INET6 if ":" in local[0] else socket.AF_INET
         source, destination = (socket.inet_pton(family, end[0]).ljust(16, b"\0") for end in (local, remote))
@@ -56,10 +64,9 @@ def socket_inode(local: HostPort, remote: HostPort) -> int | None:
         # An answer of another type is an error, such as for a socket that does not exist.
         if _NLMSG_HEADER.unpack_from(answer)[1] != _SOCK_DIAG_BY_FAMILY:
             return None
-        inode: int = struct.unpack_from("=I", answer, _INODE_OFFSET)[0]
+        return SocketOwner(*struct.unpack_from("=II", answer, _OWNER_OFFSET))
     except (OSError, struct.error):
         return None
-    return inode or None
 
 
 def identify_process(pid: int) -> ProcessIdentity | None:
@@ -143,8 +150,8 @@ def find_client(
     connects again, at the price that all clients behind one address count as one.
     """
     # The ends are swapped on purpose: the socket that is sought is the client's.
-    inode = socket_inode(remote, local)
-    pid = find_socket_owner(inode, known_pids) if inode else None
+    owner = find_socket(remote, local)
+    pid = find_socket_owner(owner.inode, known_pids) if owner and owner.inode else None
     identity = identify_process(pid) if pid else None
     if identity is None:
         return ProcessIdentity(address=remote[0]), ""

@@ -29,6 +29,7 @@ from kvtierd.plan.network.addresses import (
     local_address,
     node_address,
 )
+from kvtierd.plan.network.closed_ports import remote_gateways
 from kvtierd.plan.node_context import NodeContext
 from kvtierd.plan.units import FATAL_EXITS, engine_id, gateway_id
 from kvtierd.settings import GatewaySettings, Settings
@@ -179,14 +180,14 @@ def _plan_workers(
         disaggregated = "both" not in roles
         node.remarks.note("gateway.roles", f"these settings have no {missing.pop()} engine for the gateway")
     address = node_address(node.settings.cluster, node.name)
-    remote_gateways = [] if is_loopback(address) else [name for name in nodes if name != node.name]
+    remote = remote_gateways(node.settings, node.name)
     workers = {}
     # node.engines also has those whose driver failed. The loop replaces or deletes the entry of each planned one.
     excluded = {engine_id(e.name): "it is left out of the plan" for e in node.engines}
     for planned in engines:
         engine = planned.settings
         unit_id = engine_id(planned.settings.name)
-        local_only = bool(remote_gateways) and is_loopback(engine.host)
+        local_only = bool(remote) and is_loopback(engine.host)
         name = served.names.get(engine.name, "")
         why = _why_no_worker(planned, settings.model, disaggregated=disaggregated)
         # plan_served_models gives every value of names an entry in models.
@@ -195,10 +196,8 @@ def _plan_workers(
             why = describe_weights_mismatch(engine.model, name, served.models[name])
             node.remarks.note("gateway.model", f"engine {engine.name} stays out of the gateway: {why}")
         if local_only and why is None:
-            problem = (
-                f"it listens on {engine.host}, which the gateway on {', '.join(remote_gateways)} cannot reach;"
-                ' set host = "0.0.0.0" in its [[engine]]'
-            )
+            remedy = "remove host from its [[engine]]" if engine.has_host else "the packet filter is missing"
+            problem = f"it listens on {engine.host}, which the gateway on {', '.join(remote)} cannot reach; {remedy}"
             node.remarks.note("gateway.loopback", f"engine {engine.name}: {problem}")
             # A gateway on this node can still reach it, so it is excluded only if there is none.
             if node.name not in nodes:

@@ -146,6 +146,7 @@ class Host:
             control_server=lambda handlers, _path: ControlSocket(grpc_api, handlers),
             rng=random.Random(self.world.noise.random()),
             checks_before_starts=False,
+            filters_ports=False,
             owns_process=False,
         )
         try:

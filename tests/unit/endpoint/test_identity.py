@@ -65,7 +65,7 @@ def test_a_stranger_is_known_by_its_address_alone() -> None:
 
 
 def test_nonsense_is_survived() -> None:
-    assert process_lookup.socket_inode(("not an address", 1), ("127.0.0.1", 2)) is None
+    assert process_lookup.find_socket(("not an address", 1), ("127.0.0.1", 2)) is None
     assert process_lookup.find_socket_owner(1) is None
     assert process_lookup.identify_process(2**22 + 5) is None
     assert process_lookup.process_name(2**22 + 5) == ""

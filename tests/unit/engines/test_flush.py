@@ -84,7 +84,9 @@ async def test_a_healing_does_not_flush_an_engine_with_a_server_for_each_rank(
     node.supervisor.running_spec = lambda _: unit_spec(ENGINE, talk=running)
     node.supervisor.hold_probes = contextlib.nullcontext
     pool, gateway, multi_host = map(mock_of, (PoolLink, GatewayMembership, MultiHostEngines))
-    operations = UnitOperations(node, pool, gateway, EngineScraper(mock.AsyncMock()), multi_host)
+    operations = UnitOperations(
+        node, pool, gateway, EngineScraper(mock.AsyncMock()), multi_host, mock.AsyncMock()
+    )
 
     with pytest.raises(UnitError, match="cannot be flushed") as raised:
         await operations.flush(ENGINE)

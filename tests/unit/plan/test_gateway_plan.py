@@ -122,13 +122,13 @@ def test_roles():
 
 
 def test_an_engine_on_loopback_serves_only_its_own_node():
-    everywhere = planned({}, {}, {"host": "0.0.0.0"}, cluster=CLUSTER)
+    everywhere = planned({}, {"host": "127.0.0.1"}, {}, cluster=CLUSTER)
     assert [(w.url, w.local_only) for w in everywhere.gateway.workers.values()] == [
         ("http://127.0.0.1:8113", True),
         ("http://10.0.0.1:8114", False),
     ]
     assert codes(everywhere.notes) == ["gateway.loopback"]
-    elsewhere = planned({"nodes": ["b"]}, cluster=CLUSTER).gateway
+    elsewhere = planned({"nodes": ["b"]}, {"host": "127.0.0.1"}, cluster=CLUSTER).gateway
     assert (elsewhere.unit, list(elsewhere.excluded)) == (None, [FIRST])
 
 

@@ -1,0 +1,121 @@
+"""Keeps track of whom the packet filter admits: this host's accounts, those in the units' containers, and the peers."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterator
+
+from kvtierd.base.clock import monotonic_seconds
+from kvtierd.base.tasks import Job
+from kvtierd.mmc_conf.urls import is_ip_address
+from kvtierd.node.port_filter import lookups
+from kvtierd.node.state import Node
+from kvtierd.node.stores.closed_ports import ContainerAccounts, FilterStore
+from kvtierd.plan.docker import container_of
+from kvtierd.plan.model import NodePlan
+from kvtierd.plan.network.addresses import allowed_engine_hosts
+from kvtierd.units.unit_state import UnitState
+from kvtierd.units.views import UnitView
+
+LOOKUP_SECONDS = 3.0  # then the last answers serve, so that a directory that hangs delays no start for long
+ADDRESS_SECONDS = 10.0  # between two looks at this host's addresses, and two tries of a peer's name
+
+
+class AdmittedParties:
+    """Looks accounts and addresses up in the background, and holds the last answers.
+
+    Attributes:
+        accounts: This host's, without those that only containers have.
+        own_addresses: For the peers.
+    """
+
+    def __init__(self, node: Node, store: FilterStore) -> None:
+        self._node = node
+        self._store = store
+        self.job = Job("look up whom the packet filter admits")
+        self.accounts = lookups.HostAccounts()
+        self.own_addresses: tuple[str, ...] = ()
+        self._addresses_by_name: dict[str, tuple[str, ...]] = {}
+        self._next_addresses_seconds = 0.0
+
+    @property
+    def unit_uids(self) -> frozenset[int]:
+        """kvtierd's accounts, with those in the containers."""
+        containers = self._store.record.containers.values()
+        return self.accounts.uids.union(*(container.uids for container in containers))
+
+    def peer_addresses(self) -> dict[str, set[str]]:
+        """Returns each peer's IP addresses: those of the settings, and those that it has named itself."""
+        reported = self._store.record.peers
+        addresses = {}
+        for peer, hosts in self._peer_hosts().items():
+            addresses[peer] = set(reported[peer].addresses) if peer in reported else set()
+            for host in hosts:
+                addresses[peer].update(
+                    [host] if is_ip_address(host) else self._addresses_by_name.get(host, ())
+                )
+        return addresses
+
+    def is_container_starting(self, plan: NodePlan) -> bool:
+        return any(view.state is UnitState.STARTING for view, _ in self._list_containers(plan))
+
+    async def refresh(self, plan: NodePlan) -> None:
+        """Looks everything up, for ``LOOKUP_SECONDS`` at most. A slower lookup goes on."""
+        self.job.start(self._look_up, plan)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(LOOKUP_SECONDS):
+                await self.job.wait()
+
+    async def _look_up(self, plan: NodePlan) -> None:
+        node = self._node
+        # A unit that runs with older settings has their user.
+        specs = [*plan.units, *map(node.supervisor.running_spec, plan.units)]
+        users = {spec.user for spec in specs if spec.user}
+        self.accounts = await asyncio.to_thread(
+            lookups.look_up_accounts, users, node.settings.meta.client_users
+        )
+        await self._observe_containers(plan)
+        await self._look_up_addresses()
+
+    def _list_containers(self, plan: NodePlan) -> Iterator[tuple[UnitView, tuple[str, str]]]:
+        """Yields the view, and the container's name and client, of each unit in a container."""
+        for spec in plan.units:
+            container = container_of(self._node.supervisor.running_spec(spec).argv)
+            if container is not None and (view := self._node.view(spec.id)) is not None:
+                yield view, container
+
+    async def _observe_containers(self, plan: NodePlan) -> None:
+        """Records the accounts in each container until its start is over, and forgets those of ended runs."""
+        running = {view.id: view.instance for view in self._node.supervisor.views() if view.pid}
+        stored = self._store.record.containers
+        seen = {unit: accounts for unit, accounts in stored.items() if running.get(unit) == accounts.instance}
+        for view, container in list(self._list_containers(plan)):
+            before = seen.get(view.id, ContainerAccounts(instance=view.instance or ""))
+            if view.pid is None or before.is_final:
+                continue
+            uids = await asyncio.to_thread(lookups.find_container_uids, *container)
+            seen[view.id] = ContainerAccounts(
+                instance=before.instance,
+                uids=tuple(sorted(uids.union(before.uids))),
+                # By the view from before the look, since an entrypoint may change user until the unit is ready.
+                is_final=bool(uids) and view.started,
+            )
+        self._store.update(containers=seen)
+
+    def _peer_hosts(self) -> dict[str, set[str]]:
+        hosts = allowed_engine_hosts(self._node.settings)
+        hosts.pop(self._node.name, None)
+        return hosts
+
+    async def _look_up_addresses(self) -> None:
+        """Resolves each peer's name once, since a peer names its later addresses itself. Now and then lists ours."""
+        hosts = {host for hosts in self._peer_hosts().values() for host in hosts}
+        is_due = bool(hosts) and monotonic_seconds() >= self._next_addresses_seconds
+        if is_due:
+            self._next_addresses_seconds = monotonic_seconds() + ADDRESS_SECONDS
+            self.own_addresses = await asyncio.to_thread(lookups.list_own_addresses)
+        for name in sorted(host for host in hosts if not is_ip_address(host)):
+            known = self._addresses_by_name.get(name)
+            if known is None or (is_due and not known):
+                self._addresses_by_name[name] = await asyncio.to_thread(lookups.resolve_addresses, name)

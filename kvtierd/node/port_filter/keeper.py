@@ -1,0 +1,284 @@
+"""Keeps the node's nftables table, and the endpoint's list of accounts, as the plan and the running units need them."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Iterator
+
+from kvtierd.base.clock import monotonic_seconds
+from kvtierd.base.files import is_file_up_to_date, write_atomic
+from kvtierd.base.tasks import Job, suppress_and_log, write_in_thread
+from kvtierd.base.wording import join_names, unit_name
+from kvtierd.endpoint.connect.accounts import ACCOUNTS_FILE_NAME, PoolAccounts
+from kvtierd.errors import KvtierError
+from kvtierd.host.packet_filter import is_in_force, run_nft
+from kvtierd.node.apply import SettingsApplier
+from kvtierd.node.port_filter.admitted import AdmittedParties
+from kvtierd.node.state import Node
+from kvtierd.node.stores.closed_ports import FilterStore
+from kvtierd.plan.model import NodePlan, UnitSpec
+from kvtierd.plan.network.addresses import is_loopback
+from kvtierd.plan.network.closed_ports import (
+    ClosedPort,
+    PortFacts,
+    engines_for_peers,
+    list_closed_ports,
+    units_behind_filter,
+)
+from kvtierd.plan.network.filter_table import (
+    FilterRules,
+    FilterTable,
+    removal_commands,
+    render_table,
+    table_name,
+)
+from kvtierd.plan.units import ENDPOINT_ID
+from kvtierd.units.unit_state import UnitState
+
+CHECK_SECONDS = 0.4  # less than a round, so that each round checks once
+RETRY_SECONDS = 10.0
+_AT_REST = frozenset({UnitState.STOPPED, UnitState.FAILED})
+
+
+class PortFilter:
+    """Installs, restores and removes the table.
+
+    Attributes:
+        failure: Why the table could not be installed, or "".
+    """
+
+    def __init__(self, node: Node, applier: SettingsApplier) -> None:
+        self._node = node
+        self._applier = applier
+        self._is_on = node.access.filters_ports
+        self._name = table_name(node.settings.paths.runtime)
+        self._store = FilterStore(node.state_dir, node.events.report_damaged_file)
+        self._admitted = AdmittedParties(node, self._store)
+        self._lock = asyncio.Lock()
+        self._update_job = Job("update the packet filter")
+        self._replan_job = Job("plan for the packet filter")
+        self._next_check_seconds = 0.0
+        self._next_install_seconds = 0.0
+        self._next_replan_seconds = 0.0
+        self._table: FilterTable | None = None  # the last that was given to nft
+        self._updated_plan: NodePlan | None = None
+        self._may_have_table = True  # that of an earlier daemon
+        self.failure = ""
+
+    # -- the daemon's calls
+
+    def run_round(self, plan: NodePlan) -> None:
+        is_due = plan is not self._updated_plan or monotonic_seconds() >= self._next_check_seconds
+        if self._is_on and is_due:
+            self._update_job.start(self.update)
+
+    async def update(self) -> None:
+        """Brings the table and the endpoint's list up to date. What nft has against it becomes ``failure``."""
+        async with self._lock:
+            plan = self._node.plan
+            if not self._is_on or plan is None:
+                return
+            self._next_check_seconds = monotonic_seconds() + CHECK_SECONDS
+            # Before the lookup, which may miss the last user of a container that becomes ready during it.
+            is_incomplete = self._admitted.is_container_starting(plan)
+            await self._admitted.refresh(plan)
+            self._update_record(plan)
+            # The list first: a connection that the new table lets through must find its account there.
+            await self._write_accounts(plan, is_incomplete=is_incomplete)
+            await self._update_table(plan, drops=is_incomplete)
+            self._updated_plan = plan
+            self._replan_if_needed(plan)
+            if not self._store.is_saved:
+                with suppress_and_log(
+                    "save the closed ports", KvtierError
+                ):  # a full disk has its own problem
+                    await write_in_thread(self._store.save)
+
+    def why_not_start(self, spec: UnitSpec) -> str | None:
+        """Returns why an engine that would leave loopback must wait, or ``None``.
+
+        If the table cannot be installed, the wait ends with a plan that keeps the engine on loopback.
+        """
+        plan = self._node.plan
+        if not self._is_on or plan is None or spec.id not in units_behind_filter(self._node.settings, plan):
+            return None
+        table = self._table if self._updated_plan is plan and not self.failure else None
+        is_missing = table is None or is_in_force(table) is False
+        return "waits for the packet filter" if is_missing else None
+
+    def facts(self) -> PortFacts | None:
+        if self._updated_plan is None:
+            return None  # the peers keep what the last daemon has said
+        ports = (port for port in self._store.record.ports if port.to_accounts and port.to_hosts)
+        reachable = tuple(port for port in ports if not is_loopback(port.address))
+        return PortFacts(addresses=self._admitted.own_addresses, ports=reachable)
+
+    def problems(self) -> Iterator[str]:
+        plan = self._node.plan
+        if plan is None or not self.failure:
+            return
+        if not plan.emulated:
+            yield self._describe_failure()
+        if names := [engine.name for engine in engines_for_peers(self._node.settings, plan.node)]:
+            yield (
+                f"without the packet filter, kvtierd starts {join_names(names)} on loopback, which the other nodes'"
+                " gateways cannot reach; once the filter is there, run kvtierctl apply"
+            )
+
+    def notes(self) -> Iterator[str]:
+        if self.failure and self._node.plan is not None and self._node.plan.emulated:
+            yield self._describe_failure()
+        for unit in self._store.record.open_runs:
+            yield (
+                f"{unit_name(unit)} was started before the upgrade, so its own port answers without the gateway's key"
+                " until its next start; if clients use that port, name their networks in its allow_from"
+            )
+
+    def cancel(self) -> None:
+        self._admitted.job.cancel()
+        self._replan_job.cancel()
+
+    async def close(self) -> None:
+        """Ends the updates, and removes the table if no unit is left. Otherwise the table outlives the daemon."""
+        await self._update_job.close()
+        # Without a plan the units may not have been listed yet.
+        is_empty = self._node.plan is not None and not any(
+            view.pid or view.state is UnitState.STARTING for view in self._node.supervisor.views()
+        )
+        if self._is_on and is_empty:
+            await self._remove_table()
+
+    def _describe_failure(self) -> str:
+        return (
+            f"every account of this host can reach the pool and the engines, since the packet filter cannot be installed"
+            f" ({self.failure}); it needs root and the package nftables, and kvtierd keeps trying"
+        )
+
+    # -- what to close
+
+    def _update_record(self, plan: NodePlan) -> None:
+        planned = list_closed_ports(self._node.settings, plan)
+        open_runs = self._find_open_runs(planned)
+        ports = [port for port in planned if port.unit not in open_runs]
+        ports += self._find_ports_of_old_settings(plan, planned)
+        names = {peer.name for peer in self._node.settings.cluster.nodes}
+        # Of any age: a peer's engines go on while its daemon is away.
+        heard = self._node.membership.peer_facts(math.inf) if self._node.membership.is_clustered else {}
+        peers = self._store.record.peers | {name: facts.ports for name, facts in heard.items() if facts.ports}
+        peers = {name: facts for name, facts in peers.items() if name in names}
+        self._store.update(open_runs=open_runs, ports=tuple(ports), peers=peers)
+
+    def _find_open_runs(self, planned: list[ClosedPort]) -> dict[str, str]:
+        """Returns the runs of engines whose clients an upgrade would cut off, until the operator names any."""
+        views = (view for view in self._node.supervisor.views() if view.kind == "engine" and view.pid)
+        running = {view.id: view.instance or "" for view in views}
+        earlier = running if self._store.is_new else self._store.record.open_runs
+        would_cut_off = {port.unit for port in planned if port.to_accounts and not port.allow_from}
+        return {
+            unit: run for unit, run in earlier.items() if unit in would_cut_off and running.get(unit) == run
+        }
+
+    def _find_ports_of_old_settings(self, plan: NodePlan, planned: list[ClosedPort]) -> list[ClosedPort]:
+        """Returns the closed ports that the plan has no more, of the units that may still listen on them."""
+        in_plan = {(use.address, use.port) for use in plan.ports} | {(p.address, p.port) for p in planned}
+
+        def may_run_old_settings(unit: str) -> bool:
+            view = self._node.view(unit)
+            if view is None or view.state is UnitState.STOPPED:
+                return False
+            # One that is down may start with its last good settings.
+            return not view.started or plan.unit(unit) is None or self._node.supervisor.runs_other_spec(unit)
+
+        return [
+            port
+            for port in self._store.record.ports
+            if (port.address, port.port) not in in_plan and may_run_old_settings(port.unit)
+        ]
+
+    # -- putting it in force
+
+    async def _write_accounts(self, plan: NodePlan, *, is_incomplete: bool) -> None:
+        if plan.unit(ENDPOINT_ID) is None:
+            return
+        content = PoolAccounts(
+            uids=tuple(sorted(self._admitted.unit_uids)),
+            client_uids=tuple(sorted(self._admitted.accounts.client_uids)),
+            conf_directory=str(self._node.state_dir / "conf"),
+            is_incomplete=is_incomplete,
+        ).encode()
+        path = self._node.runtime_dir / ACCOUNTS_FILE_NAME
+        if not is_file_up_to_date(path, content, mode=0o600):
+            with suppress_and_log("write the pool's accounts", KvtierError):
+                await write_in_thread(write_atomic, path, content, mode=0o600)
+
+    async def _update_table(self, plan: NodePlan, *, drops: bool) -> None:
+        record = self._store.record
+        peer_ports = {name: facts.ports for name, facts in record.peers.items() if facts.ports}
+        # Engines that stay on loopback for want of the table have no port in it, but must learn when it works.
+        has_work = bool(record.ports or peer_ports) or self._node.adjusted.lacks_filter
+        if not has_work or not self._has_units():
+            await self._remove_table()
+            return
+        accounts = self._admitted.accounts
+        rules = FilterRules(
+            ports=record.ports,
+            uids=self._admitted.unit_uids | accounts.client_uids,
+            gid=accounts.gid,
+            peer_addresses=self._admitted.peer_addresses(),
+            peer_ports=peer_ports,
+            drops=drops,
+        )
+        table = render_table(self._name, rules)
+        self._may_have_table = True
+        if is_in_force(table):
+            self._table = table
+            self._set_failure("")
+            return
+        is_retry = table == self._table and plan is self._updated_plan
+        if not is_retry or monotonic_seconds() >= self._next_install_seconds:
+            await self._install(table)
+
+    def _has_units(self) -> bool:
+        """Returns whether a unit runs, or is to start."""
+        return any(view.pid or view.state not in _AT_REST for view in self._node.supervisor.views())
+
+    async def _install(self, table: FilterTable) -> None:
+        was_removed = table == self._table and not self.failure and is_in_force(table) is False
+        self._table = table
+        self._set_failure(await run_nft(self._node.access.view, table.commands))
+        # A table that can be seen is restored at once, however often it is removed.
+        self._next_install_seconds = 0.0 if is_in_force(table) else monotonic_seconds() + RETRY_SECONDS
+        if was_removed and not self.failure:
+            text = f"the table inet {self._name} had been removed, as by nft flush ruleset, and is back"
+            self._node.events.add("warning", "filter.restored", text)
+        self._node.supervisor.wake()
+
+    async def _remove_table(self) -> None:
+        if self._may_have_table:
+            await run_nft(self._node.access.view, removal_commands(self._name))
+        self._may_have_table = False
+        self._table = None
+        self._set_failure("")
+
+    def _set_failure(self, failure: str) -> None:
+        is_emulated = self._node.plan is not None and self._node.plan.emulated
+        is_new = bool(failure) and not self.failure
+        self.failure = failure
+        if is_new and not is_emulated:
+            self._node.events.add("error", "filter.failed", self._describe_failure())
+
+    def _replan_if_needed(self, plan: NodePlan) -> None:
+        """Has the engines without ``host`` planned on loopback while the table cannot be installed, and only then."""
+        node = self._node
+        wanted = bool(self.failure and engines_for_peers(node.settings, plan.node))
+        is_due = node.plan_state.is_accepted and monotonic_seconds() >= self._next_replan_seconds
+        if wanted != node.adjusted.lacks_filter and is_due and self._has_units():
+            self._replan_job.start(self._replan, lacks_filter=wanted)
+
+    async def _replan(self, *, lacks_filter: bool) -> None:
+        self._next_replan_seconds = monotonic_seconds() + RETRY_SECONDS
+        await self._applier.adjust(
+            lambda adjusted: adjusted.model_copy(update={"lacks_filter": lacks_filter})
+        )
+        self._next_replan_seconds = 0.0
