@@ -33,7 +33,8 @@ class AdmittedParties:
     def __init__(self, node: Node, store: FilterStore) -> None:
         self._node = node
         self._store = store
-        self.job = Job("look up whom the packet filter admits")
+        self._lookup_job = Job("look up whom the packet filter admits")
+        self._container_job = Job("look up the accounts in containers")
         self.accounts = lookups.HostAccounts()
         self.own_addresses: tuple[str, ...] = ()
         self._addresses_by_name: dict[str, tuple[str, ...]] = {}
@@ -57,15 +58,28 @@ class AdmittedParties:
                 )
         return addresses
 
-    def is_container_starting(self, plan: NodePlan) -> bool:
-        return any(view.state is UnitState.STARTING for view, _ in self._list_containers(plan))
+    def is_incomplete(self, plan: NodePlan) -> bool:
+        """Returns whether a unit's container may have an account that is not known yet."""
+        return any(
+            view.state is UnitState.STARTING
+            or (view.pid is not None and not self._find_record(view).is_final)
+            for view, _ in self._list_containers(plan)
+        )
 
     async def refresh(self, plan: NodePlan) -> None:
-        """Looks everything up, for ``LOOKUP_SECONDS`` at most. A slower lookup goes on."""
-        self.job.start(self._look_up, plan)
+        """Looks up the host's accounts and the peers, for ``LOOKUP_SECONDS`` at most. A slower lookup goes on.
+
+        Also begins a look into the containers, for which no start needs to wait.
+        """
+        self._container_job.start(self._observe_containers, plan)
+        self._lookup_job.start(self._look_up, plan)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LOOKUP_SECONDS):
-                await self.job.wait()
+                await self._lookup_job.wait()
+
+    def cancel(self) -> None:
+        self._lookup_job.cancel()
+        self._container_job.cancel()
 
     async def _look_up(self, plan: NodePlan) -> None:
         node = self._node
@@ -75,7 +89,6 @@ class AdmittedParties:
         self.accounts = await asyncio.to_thread(
             lookups.look_up_accounts, users, node.settings.meta.client_users
         )
-        await self._observe_containers(plan)
         await self._look_up_addresses()
 
     def _list_containers(self, plan: NodePlan) -> Iterator[tuple[UnitView, tuple[str, str]]]:
@@ -85,13 +98,20 @@ class AdmittedParties:
             if container is not None and (view := self._node.view(spec.id)) is not None:
                 yield view, container
 
+    def _find_record(self, view: UnitView) -> ContainerAccounts:
+        """Returns what has been seen in the unit's present run."""
+        stored = self._store.record.containers.get(view.id)
+        if stored is not None and stored.instance == view.instance:
+            return stored
+        return ContainerAccounts(instance=view.instance or "")
+
     async def _observe_containers(self, plan: NodePlan) -> None:
         """Records the accounts in each container until its start is over, and forgets those of ended runs."""
-        running = {view.id: view.instance for view in self._node.supervisor.views() if view.pid}
         stored = self._store.record.containers
-        seen = {unit: accounts for unit, accounts in stored.items() if running.get(unit) == accounts.instance}
+        views = self._node.supervisor.views()
+        seen = {view.id: self._find_record(view) for view in views if view.pid and view.id in stored}
         for view, container in list(self._list_containers(plan)):
-            before = seen.get(view.id, ContainerAccounts(instance=view.instance or ""))
+            before = self._find_record(view)
             if view.pid is None or before.is_final:
                 continue
             uids = await asyncio.to_thread(lookups.find_container_uids, *container)

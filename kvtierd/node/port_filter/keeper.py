@@ -62,6 +62,7 @@ class PortFilter:
         self._next_install_seconds = 0.0
         self._next_replan_seconds = 0.0
         self._table: FilterTable | None = None  # the last that was given to nft
+        self._rules: FilterRules | None = None  # those of that table
         self._updated_plan: NodePlan | None = None
         self._may_have_table = True  # that of an earlier daemon
         self.failure = ""
@@ -80,9 +81,8 @@ class PortFilter:
             if not self._is_on or plan is None:
                 return
             self._next_check_seconds = monotonic_seconds() + CHECK_SECONDS
-            # Before the lookup, which may miss the last user of a container that becomes ready during it.
-            is_incomplete = self._admitted.is_container_starting(plan)
             await self._admitted.refresh(plan)
+            is_incomplete = self._admitted.is_incomplete(plan)
             self._update_record(plan)
             # The list first: a connection that the new table lets through must find its account there.
             await self._write_accounts(plan, is_incomplete=is_incomplete)
@@ -136,7 +136,7 @@ class PortFilter:
             )
 
     def cancel(self) -> None:
-        self._admitted.job.cancel()
+        self._admitted.cancel()
         self._replan_job.cancel()
 
     async def close(self) -> None:
@@ -229,7 +229,8 @@ class PortFilter:
             peer_ports=peer_ports,
             drops=drops,
         )
-        table = render_table(self._name, rules)
+        table = self._table if self._table and rules == self._rules else render_table(self._name, rules)
+        self._rules = rules
         self._may_have_table = True
         if is_in_force(table):
             self._table = table
