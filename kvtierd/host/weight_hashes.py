@@ -10,6 +10,7 @@ blocks, and hosts compare them. Another size of pieces needs a new version of id
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import os
@@ -59,7 +60,8 @@ def print_hashes(files: list[tuple[str, str]], readers: ThreadPoolExecutor) -> N
 def main() -> None:
     """Reads the request from stdin, becomes its user, and prints the files' hashes."""
     files, ids = json.load(sys.stdin)
-    os.nice(NICENESS)
+    with contextlib.suppress(PermissionError):  # a sandbox may refuse it
+        os.nice(NICENESS)
     # The user changes only after the imports, so that the engine's user needs no access to kvtierd's code.
     if ids:
         uid, gid, *groups = ids
