@@ -24,13 +24,14 @@ def test_an_images_user_and_an_operator_are_admitted_and_a_colleague_is_not(host
     image = "localhost/vllm-ascend:user"
     host.write("/root/user/Dockerfile", f"FROM {IMAGE}\nRUN useradd --uid 4321 inside\nUSER inside\n")
     host.run("docker", "build", "--tag", image, "/root/user")
-    host.shell("install -d -o 4321 /var/lib/kvtierd/engines/qwen3")
+    host.shell("install -d -m 777 /var/lib/kvtierd/engines/qwen3")
     own_home = 'docker_args = ["--workdir=/tmp"]\nenv = { HOME = "/tmp" }'
     host.start(POOL + META + engine(more=own_home).replace(IMAGE, image))
     units = host.until_ready()
     assert [unit["restarts"] for unit in units.values()] == [0, 0, 0]
     assert host.run("docker", "exec", "kvtier-engine-qwen3", "id", "-u") == "4321\n"
     host.until(lambda: host.call("kvtierctl", "status").returncode == 0)
+    assert "shares no blocks" not in host.run("kvtierctl", "status")  # the sandbox lets the weights be hashed
     assert "no unit of this node" not in host.run("kvtierctl", "logs", "endpoint")
 
     host.shell("id colleague || useradd colleague")
