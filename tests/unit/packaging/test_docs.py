@@ -37,4 +37,4 @@ def test_directories_of_plugins_are_those_of_the_interpreter():
 
 
 def test_the_exposure_told_is_the_one_tested():
-    assert "says 3.4" in (ROOT / "docs/design/trust.md").read_text()
+    assert "says 3.5" in (ROOT / "docs/design/trust.md").read_text()

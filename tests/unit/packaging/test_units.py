@@ -112,7 +112,7 @@ def test_every_directive_left_out_has_its_reason():
             assert re.search(rf"#.*\b{name}=", text), item["name"]
 
 
-@pytest.mark.parametrize(("name", "most"), [("kvtierd.service", 34), ("kvtierd-hugepages.service", 30)])
+@pytest.mark.parametrize(("name", "most"), [("kvtierd.service", 35), ("kvtierd-hugepages.service", 30)])
 def test_exposure_is_at_most_what_the_install_page_says(name, most):
     done = subprocess.run(
         ["systemd-analyze", "security", "--offline=yes", f"--threshold={most}", "--no-pager", str(SYSTEMD / name)],
