@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import dataclasses
 import os
-import re
 import shutil
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,6 +17,7 @@ from pathlib import Path
 
 from kvtierd.base.accounts import account_for_program
 from kvtierd.errors import HostError
+from kvtierd.host.environment_file import ENVIRONMENT_FILE_MODE, format_environment_file
 from kvtierd.host.view import OUTPUT_LIMIT_BYTES, CommandResult, CommandRunner
 
 # Whatever [paths] runtime says: this is where both sandboxed services may write.
@@ -71,9 +71,13 @@ class ServiceRunner:
             properties += [f"User={uid}", f"Group={gid}"]
         if env is None:
             env = {name: os.environ[name] for name in _SEARCH_PATHS if name in os.environ}
+        try:
+            environment = format_environment_file(env)
+        except ValueError as error:
+            return CommandResult(words, error=f"cannot be run: {error}")
         arguments = [word.replace("$", "$$") for word in words[1:]]  # systemd would expand variables
         try:
-            with _command_files(env) as files:
+            with _command_files(environment) as files:
                 options = ["--quiet", "--wait", "--collect", f"--unit={files.service}"]
                 options += [
                     f"--property={text}" for text in (*properties, *files.properties, *self._properties)
@@ -116,7 +120,7 @@ class _CommandFiles:
         self.stdout = directory / "stdout"
         self.stderr = directory / "stderr"
         self.properties = (
-            f"EnvironmentFile={self.environment}",  # every user can read a service's Environment=
+            f"EnvironmentFile={self.environment}",
             "StandardInput=null",
             f"StandardOutput=append:{self.stdout}",  # since systemd 240
             f"StandardError=append:{self.stderr}",
@@ -127,8 +131,8 @@ class _CommandFiles:
 
 
 @contextlib.contextmanager
-def _command_files(env: Mapping[str, str]) -> Iterator[_CommandFiles]:
-    """Yields private files with ``env`` and for the output, and removes them after the block.
+def _command_files(environment: bytes) -> Iterator[_CommandFiles]:
+    """Yields private files with ``environment`` and for the output, and removes them after the block.
 
     Their directory's name begins with this process's id. The files of killed callers are removed first.
     """
@@ -137,10 +141,10 @@ def _command_files(env: Mapping[str, str]) -> Iterator[_CommandFiles]:
     directory = Path(tempfile.mkdtemp(prefix=f"{os.getpid()}-", dir=COMMANDS_DIRECTORY))
     try:
         files = _CommandFiles(directory)
-        for file in (files.environment, files.stdout, files.stderr):
+        files.environment.touch(mode=ENVIRONMENT_FILE_MODE)
+        files.environment.write_bytes(environment)
+        for file in (files.stdout, files.stderr):
             file.touch(mode=0o600)
-        assignments = "".join(f'{name}="{_escape_for_double_quotes(value)}"\n' for name, value in env.items())
-        files.environment.write_text(assignments, encoding="utf-8", errors="surrogateescape")
         yield files
     finally:
         shutil.rmtree(directory, ignore_errors=True)
@@ -174,7 +178,3 @@ def _with_output(result: CommandResult, files: _CommandFiles) -> CommandResult:
 def _read_up_to_output_limit(path: Path) -> str:
     with path.open("rb") as file:
         return file.read(OUTPUT_LIMIT_BYTES).decode("utf-8", "replace")
-
-
-def _escape_for_double_quotes(value: str) -> str:
-    return re.sub(r'["\\`$]', r"\\\g<0>", value)

@@ -15,6 +15,11 @@ PIECES = (
     "e\u0301", "👩‍👩‍👧", "❤️", " ", "x" * 300,
 )  # fmt: skip
 HOSTILE = st.lists(st.sampled_from(PIECES) | st.text(max_size=8), min_size=1, max_size=8).map("".join)
+_ODD_VALUES = (
+    "", " ", " a\tb ", "\n", "a\nB=b\n", "a\\\nb", "a\r\n", "\\", "\\\\n", "'", "''", "a'b'", '"', '"a"', "'\\'\"",
+    "$HOME ${HOME} $$ `id`", "%n %%", "#a ;b", "a=b,c", "\x1b[0m\x7f", "中文 é",
+)  # fmt: skip
+ODD_VARIABLES = {f"ODD_{number}": value for number, value in enumerate(_ODD_VALUES)}
 FEW = settings(max_examples=25, derandomize=True, deadline=None, database=None)
 
 

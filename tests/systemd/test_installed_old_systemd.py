@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.guest import CannotBootError, booted
+from tests.support.hostile_text import ODD_VARIABLES
 from tests.support.installed import APT_GET, Host
 
 pytestmark = [
@@ -28,6 +30,11 @@ def host(dist: Path) -> Iterator[Host]:
             made.allow_emulation()
             made.run("rm", "-r", "/var/cache/kvtierd/emulator")  # compiled for a newer C library
             made.stand_in_for_hugepages()
+            lines = (f"{name} = {json.dumps(value)}\n" for name, value in ODD_VARIABLES.items())
+            (guest.shared / "odd.toml").write_text(
+                f'[[engine]]\nname = "ref"\n[engine.env]\n{"".join(lines)}'
+            )
+            made.run("cp", "/mnt/odd.toml", "/etc/kvtierd/conf.d/")
             made.type(["$EDITOR /etc/kvtierd/kvtierd.toml", "systemctl enable --now kvtierd"])
             yield made
     except CannotBootError as error:
@@ -41,6 +48,8 @@ def test_it_serves_a_hit_adopts_its_units_and_is_removed(host: Host) -> None:
     checked = host.run("kvtierctl", "doctor", "--only", "systemd.commands", "--json")
     assert "gets their output" in checked
     units = host.pids()
+    environ = (host.guest.root / f"proc/{units['kvtier-engine-ref']}/environ").read_bytes().decode()
+    assert {f"{name}={value}" for name, value in ODD_VARIABLES.items()} <= set(environ.split("\0"))
     assert host.run("systemctl", "is-active", *units).split() == ["active"] * len(units)
     host.run("systemctl", "restart", "kvtierd")
     assert host.pids() == units

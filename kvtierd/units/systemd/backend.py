@@ -21,12 +21,14 @@ from typing import Any
 from kvtierd.base.tasks import suppress_and_log
 from kvtierd.base.wording import pluralize
 from kvtierd.errors import UnitError
+from kvtierd.host.environment_file import format_environment_file
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import UnitProcess, signal_number
 from kvtierd.units.systemd import journal
 from kvtierd.units.systemd.bus import LostCallError, SystemdRefusedError
 from kvtierd.units.systemd.errors import (
     foreign_unit_error,
+    invalid_variable_error,
     start_failed_error,
     start_refused_error,
     stuck_unit_error,
@@ -89,12 +91,16 @@ class SystemdBackend:
         Raises:
             UnitError: ``unit.exists``; ``unit.foreign`` when somebody else has a unit of this name; ``unit.secret`` when
                 its output would show a secret; ``unit.exec`` when it can never work (no such program or user);
-                ``unit.denied``, ``unit.start`` or ``unit.no-bus`` otherwise.
+                ``unit.denied``, ``unit.start``, ``unit.runtime-dir`` or ``unit.no-bus`` otherwise.
         """
         service = service_name(spec.id)
         if spec.secret_files:
             raise unmasked_secrets_error(spec)
         program = resolve_program(spec)
+        try:
+            environment = format_environment_file(spec.env)
+        except ValueError as error:
+            raise invalid_variable_error(spec.id, error) from None
         stop_signal = signal_number(spec.stop.signal)
         marker = ServiceMarker(self._owner, spec.digest, secrets.token_hex(8))
         async with self._lock_unit(spec.id):
@@ -103,9 +109,10 @@ class SystemdBackend:
                 marker,
                 program,
                 stop_signal=stop_signal,
+                environment_file=self._records.environment_file(spec.id),
                 manager_variables=await self._watch.manager_variables(),
             )
-            job = await self._submit_start_job(spec.id, service, marker, properties)
+            job = await self._submit_start_job(spec.id, service, marker, properties, environment)
             # After ``_submit_start_job``, which may still record the exit of the previous run.
             self._records.remove(spec.id)
             try:
@@ -129,6 +136,7 @@ class SystemdBackend:
             job_failed = result != "done" if result else problem is not None
             if job_failed and not ran:
                 await self._watch.unload(spec.id)
+                self._records.remove_environment(spec.id)  # there is no run that could be forgotten
                 raise start_failed_error(spec, program, result, problem)
             process = await self._resolve_run(spec.id, current)
             self._watch.changed.set()
@@ -211,7 +219,7 @@ class SystemdBackend:
         return [process for process in processes if process is not None]
 
     async def forget(self, unit_id: str) -> None:
-        """Unloads an ended unit's service and deletes the record; the output stays.
+        """Unloads an ended unit's service and deletes its record and environment; the output stays.
 
         Raises ``UnitError`` (``unit.running``) while the unit runs.
         """
@@ -227,6 +235,7 @@ class SystemdBackend:
                     raise UnitError(f"{unit_id} is being started", code="unit.running")
                 await self._watch.unload(unit_id)
             self._records.remove(unit_id)
+            self._records.remove_environment(unit_id)
             self._watch.forget(unit_id)
 
     async def tail(self, unit_id: str, lines: int = 20) -> builtins.list[str]:
@@ -363,9 +372,14 @@ class SystemdBackend:
     # --- starting ---
 
     async def _submit_start_job(
-        self, unit_id: str, service: str, marker: ServiceMarker, properties: builtins.list[tuple[str, Any]]
+        self,
+        unit_id: str,
+        service: str,
+        marker: ServiceMarker,
+        properties: builtins.list[tuple[str, Any]],
+        environment: bytes,
     ) -> str:
-        """Unloads an ended earlier run, submits the start job and returns the job's path.
+        """Unloads an ended earlier run, writes the environment, submits the start job and returns the job's path.
 
         The path is empty if the reply was lost but the unit exists. Optional properties that systemd does not know are
         dropped. Raises ``UnitError`` for a running or foreign unit, any other refusal, or an earlier run that stays
@@ -387,6 +401,8 @@ class SystemdBackend:
                 # Record the previous run's exit first: unloading makes systemd forget it.
                 await self._resolve_run(unit_id, current)
                 await self._watch.unload(unit_id)
+            # Not before: a run that goes on, or is still stopping, must keep its own.
+            self._records.write_environment(unit_id, environment)
             try:
                 (job,) = await self._watch.bus.call_manager(
                     "StartTransientUnit",
@@ -404,6 +420,7 @@ class SystemdBackend:
                     properties = fewer_properties
                     continue
                 if error.name != "UnitExists":
+                    self._records.remove_environment(unit_id)
                     raise start_refused_error(unit_id, error) from error
                 existing = await self._watch.read(unit_id, load=True)
                 if is_leftover(existing):

@@ -33,6 +33,16 @@ def start_refused_error(unit_id: str, error: SystemdRefusedError) -> UnitError:
     return UnitError(f"systemd refuses to start {unit_id}", why=error.text or error.name, code=code)
 
 
+def invalid_variable_error(unit_id: str, error: ValueError) -> UnitError:
+    """Returns the error for a variable that systemd cannot pass on."""
+    return UnitError(
+        f"{unit_id} cannot be given its environment",
+        why=str(error),
+        hint="Correct or remove the variable in the settings.",
+        code="unit.exec",
+    )
+
+
 def start_failed_error(
     spec: UnitSpec, program: str, result: str, problem: tuple[str, bool] | None
 ) -> UnitError:

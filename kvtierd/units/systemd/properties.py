@@ -6,6 +6,7 @@ Property names and types are those of ``org.freedesktop.systemd1.Unit`` and ``.S
 from __future__ import annotations
 
 import dataclasses
+import glob
 import os
 import re
 import shutil
@@ -111,6 +112,7 @@ def transient_properties(
     program: str,
     *,
     stop_signal: int,
+    environment_file: Path,
     manager_variables: Collection[str] = (),
 ) -> list[tuple[str, Variant]]:
     """Returns the properties to pass to ``StartTransientUnit``.
@@ -118,13 +120,14 @@ def transient_properties(
     A unit with ``guard_file`` runs under the lease guard. systemd's own variables are unset, unless ``spec.env`` has
     them.
 
-    The environment can be read by every user of the host over D-Bus; a specification holds no secrets.
+    Every user of the host can read the properties over D-Bus, so they have no value of a variable.
 
     Args:
         spec: The unit. ``after`` is not passed on: systemd never unloads a unit that another one names there.
         marker: Becomes the description.
         program: The path of ``argv[0]``, absolute.
         stop_signal: The number of ``spec.stop.signal``.
+        environment_file: Has ``spec.env``.
         manager_variables: Names in systemd's own environment block, which units would inherit.
     """
     from dbus_fast.signature import Variant
@@ -150,7 +153,8 @@ def transient_properties(
         ("StartLimitIntervalUSec", Variant("t", 0)),  # else the starts of a pinned unit may add up
         ("ExecStart", Variant("a(sasb)", [command])),
         ("WorkingDirectory", Variant("s", spec.cwd)),
-        ("Environment", Variant("as", [f"{name}={value}" for name, value in spec.env.items()])),
+        # systemd takes the path for a pattern. False: nothing starts without the file.
+        ("EnvironmentFiles", Variant("a(sb)", [[glob.escape(str(environment_file)), False]])),
         ("UnsetEnvironment", Variant("as", unset)),
         # mixed: the signal to the main process, which may drain, SIGKILL to whatever is left of the group.
         ("KillMode", Variant("s", "mixed")),

@@ -3,6 +3,8 @@
 ``RUNTIME/systemd/<unit id>.json`` exists from the moment a stop is asked for or an end is seen until the next start:
 ``{version, instance, requested}`` and, once it has ended, ``{..., process: {...}}``.
 ``RUNTIME/systemd/<unit id>.lock`` is held (flock) by whoever starts or unloads the unit, or records its exit.
+``RUNTIME/systemd/<unit id>.env`` has the environment of the unit's last start, and only root can read it. systemd reads
+it for each command of the service, also at a stop or a ``systemctl restart``, so it stays until the unit is forgotten.
 """
 
 from __future__ import annotations
@@ -16,10 +18,11 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
-from kvtierd.base.files import try_lock
+from kvtierd.base.files import try_lock, write_even_if_full
 from kvtierd.base.state_file import StateFile, from_stored
 from kvtierd.base.state_formats import SYSTEMD_RECORD
-from kvtierd.errors import UnitError
+from kvtierd.errors import StateError, UnitError
+from kvtierd.host.environment_file import ENVIRONMENT_FILE_MODE
 from kvtierd.units.backend import ProcessExit, UnitProcess
 
 LOCK_POLL_SECONDS = 0.02
@@ -75,6 +78,21 @@ class UnitRecords:
         """Deletes the unit's record, but not the lock file. Errors are ignored."""
         with contextlib.suppress(OSError):
             (self._directory / f"{unit_id}.json").unlink(missing_ok=True)
+
+    def environment_file(self, unit_id: str) -> Path:
+        return self._directory / f"{unit_id}.env"
+
+    def write_environment(self, unit_id: str, content: bytes) -> None:
+        """Replaces the unit's environment file. Raises ``UnitError`` (``unit.runtime-dir``)."""
+        try:
+            write_even_if_full(self.environment_file(unit_id), content, mode=ENVIRONMENT_FILE_MODE)
+        except StateError as error:
+            raise UnitError(error.message, why=error.why, hint=error.hint, code="unit.runtime-dir") from error
+
+    def remove_environment(self, unit_id: str) -> None:
+        """Deletes the unit's environment file. Errors are ignored."""
+        with contextlib.suppress(OSError):
+            self.environment_file(unit_id).unlink(missing_ok=True)
 
     @contextlib.asynccontextmanager
     async def lock_unit(self, unit_id: str, limit_seconds: float) -> AsyncIterator[None]:

@@ -24,6 +24,7 @@ from kvtierd.units.systemd import backend as systemd_backend
 from kvtierd.units.systemd import journal
 from kvtierd.units.systemd.backend import SystemdBackend
 from tests.support.backend_lab import SLEEPER, Factory, is_alive, unit, wait_ended, wait_lines
+from tests.support.hostile_text import ODD_VARIABLES
 
 ID = "kvtier-engine-a"
 
@@ -161,6 +162,7 @@ async def test_arguments_and_environment_arrive_word_for_word(backend: SystemdBa
     systemctl("set-environment", "LEAK=1")
     odd = ["$HOME", "${ONE}", "%n %% %i", "a b", "", "'\"\\", "ä;b"]
     given = {"ONE": "%n $HOME", "TWO": 'x "y" \\ z', "HOME": "/elsewhere"}
+    given |= ODD_VARIABLES
     code = """
         import json, sys, time
         entries = open("/proc/self/environ").read().split(chr(0))
@@ -177,6 +179,43 @@ async def test_arguments_and_environment_arrive_word_for_word(backend: SystemdBa
         assert (found.running, found.spec_digest) == (True, spec.digest)
     finally:
         systemctl("unset-environment", "LEAK")
+
+
+def files_with(text: str, directory: Path) -> list[Path]:
+    return [file for file in directory.rglob("*") if file.is_file() and text.encode() in file.read_bytes()]
+
+
+async def test_the_environment_is_private_and_lasts_until_the_unit_is_forgotten(
+    backend: SystemdBackend, tmp_path: Path
+) -> None:
+    service = f"{ID}.service"
+    await backend.start(unit(SLEEPER, env={"TOKEN": "first-s3cret"}))
+    assert "s3cret" not in systemctl("show", service) + systemctl("cat", service)
+    (file,) = files_with("first-s3cret", tmp_path)
+    assert file.stat().st_mode & 0o777 == 0o600
+
+    with pytest.raises(UnitError, match="already runs"):
+        await backend.start(unit(SLEEPER, env={"TOKEN": "second-s3cret"}))
+    systemctl("daemon-reload")
+    systemctl("restart", service)
+    assert b"TOKEN=first-s3cret" in Path(f"/proc/{shown(service, 'MainPID')}/environ").read_bytes()
+
+    await backend.stop(ID)
+    await backend.forget(ID)
+    assert files_with("s3cret", tmp_path) == []
+
+
+async def test_a_failed_start_leaves_no_environment(backend: SystemdBackend, tmp_path: Path) -> None:
+    with pytest.raises(UnitError):
+        await backend.start(unit("", argv=("/no/such/program",), env={"TOKEN": "s3cret"}))
+    assert files_with("s3cret", tmp_path) == []
+
+
+async def test_a_variable_that_systemd_would_drop_stops_the_start(backend: SystemdBackend) -> None:
+    with pytest.raises(UnitError) as caught:
+        await backend.start(unit(SLEEPER, env={"NO-NAME": "s3cret"}))
+    assert caught.value.stable_code == "unit.exec"
+    assert await backend.find(ID) is None
 
 
 async def test_ended_units_do_not_pile_up(backend: SystemdBackend) -> None:

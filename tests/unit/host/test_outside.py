@@ -59,9 +59,21 @@ async def test_secrets_and_output_go_through_private_files_and_no_descriptor(dir
     result = await run(systemd, env={"TOKEN": "s3cret"})
     assert (result.code, result.stdout) == (3, "answer")
     assert not any(word in " ".join(systemd.argv) for word in ("--pipe", "--pty", "/proc/", "s3cret"))
-    assert (systemd.given["StandardInput"], systemd.environment) == ("null", 'TOKEN="s3cret"\n')
+    assert (systemd.given["StandardInput"], systemd.environment) == ("null", "TOKEN=s3cret\n")
     assert systemd.modes == {0o700, 0o600}
     assert os.listdir(directory) == []
+
+
+@pytest.mark.parametrize(
+    "env",
+    [{"A-B": "s3cret"}, {"A\nB": "s3cret"}, {"A=s3cret": ""}, {"A": "s3cret\udcff"}, {"A": "s3cret\uffff"}],
+)
+async def test_a_variable_that_systemd_would_drop_and_log_is_refused_without_its_value(env):
+    systemd = SystemdStandIn("answer", code=0)
+    result = await run(systemd, env=env)
+    assert result.error.startswith("cannot be run: systemd takes only")
+    assert "s3cret" not in result.error
+    assert not systemd.started.is_set()
 
 
 async def test_a_service_that_prints_too_much_is_stopped():

@@ -18,7 +18,9 @@ def spec(**changes: object) -> UnitSpec:
 
 
 def properties(unit: UnitSpec, **options: object) -> dict[str, object]:
-    given = sp.transient_properties(unit, MARKER, "/bin/x", stop_signal=15, **options)
+    given = sp.transient_properties(
+        unit, MARKER, "/bin/x", stop_signal=15, environment_file=Path("/run/[a].env"), **options
+    )
     assert len(given) == len({name for name, _ in given})
     return {name: variant.value for name, variant in given}
 
@@ -39,8 +41,9 @@ def test_systemd_expands_nothing_in_arguments():
 
 
 def test_the_environment_is_the_given_one_and_what_systemd_adds_is_taken_out():
-    found = properties(spec(env={"PATH": "/bin", "A": "a=b"}), manager_variables=["LEAK", "A"])
-    assert found["Environment"] == ["PATH=/bin", "A=a=b"]
+    found = properties(spec(env={"PATH": "/bin", "A": "s3cret"}), manager_variables=["LEAK", "A"])
+    assert found["EnvironmentFiles"] == [["/run/[[]a].env", False]]
+    assert "s3cret" not in str(found)
     assert {"LEAK", "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "INVOCATION_ID"} <= set(
         found["UnsetEnvironment"]
     )
