@@ -3,6 +3,7 @@
 It does what ``docker run`` does, and what a supervisor needs beyond that. A container that an earlier run left behind is
 replaced, a foreign one is not. Nothing is pulled, and nothing is created on the host for a mount. SIGTERM becomes
 ``docker stop``. It outlasts a restart of docker's daemon, and ends only when the container has, with its exit status.
+No value of a variable is on the command line of docker's client, which every user of the host can read.
 
 Plans of kvtierd up to 0.2.0 have no ``--`` before the image and no ``--owner``; their options are passed on as they are.
 """
@@ -11,6 +12,8 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
+import json
 import os
 import re
 import signal
@@ -21,9 +24,16 @@ from collections.abc import Mapping
 from pathlib import Path
 from types import FrameType
 
+from kvtierd.base.docker_variables import CONTAINER_ONLY, read_env_options, split_off_env_options
 from kvtierd.base.liveness import is_running
 from kvtierd.errors import HostError
-from kvtierd.host.docker_client import CHANGE_SECONDS, OWNER_LABEL, ContainerState, DockerClient
+from kvtierd.host.docker_client import (
+    CHANGE_SECONDS,
+    OWNER_LABEL,
+    ContainerState,
+    DockerClient,
+    run_subprocess,
+)
 
 EXIT_TRY_AGAIN = 69
 # ``plan.units.FATAL_EXITS`` and ``units.crash.diagnosis`` hold this number too.
@@ -32,8 +42,12 @@ EXIT_NOT_STARTED = 125
 EXIT_KILLED = 128 + signal.SIGKILL
 RETRY_SECONDS = 1
 POLL_SECONDS = 0.2
-_FATAL_ERROR_CODES = frozenset({"docker.no-client", "docker.denied", "docker.no-image", "docker.no-mount"})
+_FATAL_ERROR_CODES = frozenset(
+    {"docker.no-client", "docker.denied", "docker.no-image", "docker.no-mount", "docker.variable"}
+)
 _NO_INIT = re.compile(r"docker-init|catatonit|container-init")
+# Names that choose the daemon, the configuration or the storage of docker's or podman's client.
+_CLIENT_SETTING = re.compile(r"(DOCKER|CONTAINERS?|PODMAN|STORAGE)_\w+")
 
 
 def main() -> int:
@@ -61,6 +75,9 @@ def _parse_options() -> argparse.Namespace:
     parser.add_argument(
         "--if-present", action="append", default=[], metavar="PATH", help="mount PATH only if the host has it"
     )
+    parser.add_argument(
+        "--env-options-from", metavar="VARIABLE", help="has further options of run, as a JSON list"
+    )
     parser.add_argument("arguments", nargs=argparse.REMAINDER)
     return parser.parse_args()
 
@@ -71,6 +88,7 @@ class _ContainerRun:
     def __init__(self, options: argparse.Namespace) -> None:
         self._options = options
         self._docker = DockerClient(options.docker)
+        self._creator = self._docker  # the client that has the container's variables
         # The signal handler ``_on_stop_signal`` reads ``_id``, and may run between any two statements.
         self._id = ""
         # The container's main process on the host; 0 until it has been seen.
@@ -120,7 +138,7 @@ class _ContainerRun:
         """Returns the arguments of ``docker create``. It may inspect the image, and run it to find its preload.
 
         Missing ``--if-present`` mounts are dropped. With ``--owner``, the owner's label is added, mounts are made
-        strict, and search paths get the image's directories.
+        strict, search paths get the image's directories, and the values of variables go to ``_creator``.
         """
         words: list[str] = self._options.arguments[self._options.arguments.index("run") + 1 :]
         words = _drop_missing_mounts(words, self._options.if_present)
@@ -128,19 +146,46 @@ class _ContainerRun:
             return words
         options = words[: words.index("--")]
         (image, *command) = words[words.index("--") + 1 :]
+        if self._options.env_options_from:
+            options += json.loads(os.environ.pop(self._options.env_options_from))
         _, image_env = self._docker.image(image)
         options = [_with_image_search_path(word, image_env) for word in make_mounts_strict(options)]
         shell = self._options.preload_of
         if shell and (libraries := find_shell_preload(self._docker, image, shell)):
             options = [f"--env=LD_PRELOAD={libraries}", *options]
+        options, env_options = split_off_env_options(options)
+        options += self._pass_variables_privately(read_env_options(env_options))
         return [f"--label={OWNER_LABEL}={self._options.owner}", *options, image, *command]
+
+    def _pass_variables_privately(self, variables: Mapping[str, str | None]) -> list[str]:
+        """Gives the values to ``_creator``, and returns the options with which it passes them on to the container.
+
+        Most go through the client's environment: only as ``--env`` does a proxy win over that in docker's config.json.
+        Those that would change how the client works go through its standard input, as a file of variables.
+
+        Raises ``HostError`` for a line break in one of the latter.
+        """
+        options = []
+        env = dict(os.environ)
+        lines = []
+        for name, value in variables.items():
+            changes_client = CONTAINER_ONLY.fullmatch(name) or _CLIENT_SETTING.fullmatch(name)
+            if value is not None and changes_client:
+                lines.append(_format_env_file_line(name, value))
+                continue
+            options.append(f"--env={name}")
+            if value is not None:
+                env[name] = value
+        run = functools.partial(run_subprocess, env=env, stdin_text="".join(lines))
+        self._creator = DockerClient(self._docker.program, run)
+        return [*options, "--env-file=/dev/stdin"] if lines else options
 
     def _create_and_run(self, arguments: list[str]) -> int:
         """Creates, runs and removes the container, and returns its exit status.
 
         If a stop signal came before the start, the container never runs and the status is that of SIGTERM.
         """
-        created = self._docker.call("create", *arguments, seconds=CHANGE_SECONDS)
+        created = self._creator.call("create", *arguments, seconds=CHANGE_SECONDS)
         sys.stderr.write(created.stderr)
         self._id = created.stdout.strip()
         try:
@@ -231,6 +276,17 @@ def find_shell_preload(docker: DockerClient, image: str, shell: str) -> str:
         return ""
     libraries = answer.stdout.strip().rpartition("\n")[2].strip(": ")
     return libraries if ".so" in libraries else ""
+
+
+def _format_env_file_line(name: str, value: str) -> str:
+    """Returns a line of docker's ``--env-file``, which knows no quotes. Raises ``HostError`` for a line break."""
+    if "\n" in value or value.endswith("\r"):
+        raise HostError(
+            f"{name} has a line break, which docker takes only on its public command line",
+            hint="Remove it from the value in the settings.",
+            code="docker.variable",
+        )
+    return f"{name}={value}\n"
 
 
 def _report_exit(state: ContainerState) -> int:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import re
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from kvtierd.errors import HostError
@@ -69,11 +69,14 @@ class ContainerState(NamedTuple):
         return bool(self.host_config.get("AutoRemove")) if self.owner is None else self.owner == owner
 
 
-def _run_subprocess(argv: Sequence[str], seconds: float) -> subprocess.CompletedProcess[str]:
+def run_subprocess(
+    argv: Sequence[str], seconds: float, env: Mapping[str, str] | None = None, stdin_text: str = ""
+) -> subprocess.CompletedProcess[str]:
     """Runs the command in its own session and captures its text. A timeout raises, but an exit code does not."""
     return subprocess.run(
         argv,
-        stdin=subprocess.DEVNULL,
+        env=env,
+        input=stdin_text,
         capture_output=True,
         text=True,
         errors="replace",
@@ -92,7 +95,7 @@ class DockerClient:
         who: Who runs it, for messages.
     """
 
-    def __init__(self, program: str, run: Run = _run_subprocess, who: str = "this user") -> None:
+    def __init__(self, program: str, run: Run = run_subprocess, who: str = "this user") -> None:
         self.program = program
         self._run = run
         self._who = who

@@ -1,4 +1,6 @@
-"""Builds the docker command line of a unit. No shell is used, and of the environment only paths appear in argv.
+"""Builds the docker command line of a unit. No shell is used.
+
+A planned command has some variables with their values. ``hide_variables`` takes them out of what is executed.
 
 The container is the one of the vLLM Ascend practice guide: host network, the cards' devices, the driver's tools and
 libraries from the host. The directory of MemCache's files is mounted as a directory, so that a file replaced in it is
@@ -7,14 +9,15 @@ seen inside; a single mounted file would keep its old content.
 
 from __future__ import annotations
 
-import re
+import json
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise
 from pathlib import PurePosixPath
 from typing import Final
 
+from kvtierd.base.docker_variables import CONTAINER_ONLY, ENV_OPTIONS_VARIABLE, split_off_env_options
 from kvtierd.plan.inventory import AscendInstall, Npu
-from kvtierd.plan.model import NO_RESOURCES, Resources
+from kvtierd.plan.model import NO_RESOURCES, Resources, UnitSpec
 from kvtierd.plan.runner.device_files import (
     die_device_names,
     dies_in_docker_args,
@@ -42,11 +45,9 @@ IMAGE_PYTHON: Final = "python3"  # by the image's own PATH
 
 _VISIBLE_DEVICES: Final = "ASCEND_RT_VISIBLE_DEVICES"
 _WRAPPER: Final = "kvtierd.engines.docker_run"
-# These would change how the wrapper or docker's client works on the host, so their values are passed in argv.
-_CONTAINER_ONLY: Final = re.compile(r"PATH|HOME|TMPDIR|PYTHONPATH|PYTHONHOME|LD_\w+|XDG_\w+")
-# Those of the operator's docker_args that query_argv passes on.
+# Those of the operator's docker_args that query_argv passes on, besides the variables.
 _QUERY_OPTIONS: Final = frozenset(
-    {"--entrypoint", "--user", "-u", "--security-opt", "--workdir", "-w", "--env", "-e", "--env-file"}
+    {"--entrypoint", "--user", "-u", "--security-opt", "--workdir", "-w", "--env-file"}
 )
 
 
@@ -157,14 +158,16 @@ def query_argv(
 ) -> tuple[str, ...]:
     """Returns the argv that runs a short ``command`` in a unit's image, with its entrypoint and driver libraries.
 
-    The container has no network and no cards, and is killed after ``deadline_seconds``. Run it with ``docker_client_env``.
-    Without ``ascend`` it has no driver either, like the MetaService's.
+    The container has no network and no cards, and is killed after ``deadline_seconds``. Without ``ascend`` it
+    has no driver either, like the MetaService's. Run it with ``docker_client_env``, through ``hide_variables``.
     """
     wrapper_args = ["--stop-seconds", "0", "--deadline-seconds", f"{deadline_seconds:g}"]
     options = ["--rm", "--init", "--net=none", *_env_options(env)]
-    for option, words in _split_by_option(settings.docker_args):
+    other_options, env_options = split_off_env_options(settings.docker_args)
+    for option, words in _split_by_option(other_options):
         if option in _QUERY_OPTIONS:
             options += words
+    options += env_options
     options.append("--env=ASCEND_VISIBLE_DEVICES=")  # Ascend's container runtime would hand out these cards
     driver = driver_mounts(ascend) if ascend else []
     wrapped = _wrapper_argv(toolchain, wrapper_args, options, _merge_mappings((), settings.mounts), driver)
@@ -219,7 +222,7 @@ def docker_client_env(toolchain: Toolchain, env: Mapping[str, str]) -> dict[str,
 
     Variables that would change how those two work, such as PATH and LD_*, are not taken from ``env``.
     """
-    return toolchain.base_env | {name: env[name] for name in env if not _CONTAINER_ONLY.fullmatch(name)}
+    return toolchain.base_env | {name: env[name] for name in env if not CONTAINER_ONLY.fullmatch(name)}
 
 
 def _env_options(env: Mapping[str, str]) -> list[str]:
@@ -234,7 +237,7 @@ def _env_options(env: Mapping[str, str]) -> list[str]:
             path = ":".join(entry for entry in value.split(":") if entry not in UNIT_PATH.split(":"))
             if path:
                 options.append(f"--env=PATH={path}")
-        elif _CONTAINER_ONLY.fullmatch(name):
+        elif CONTAINER_ONLY.fullmatch(name):
             options.append(f"--env={name}={value}")
         else:
             options += ["-e", name]
@@ -353,6 +356,26 @@ def with_passed_variable(argv: tuple[str, ...], name: str) -> tuple[str, ...]:
         return argv
     after_run = argv.index("run", argv.index("--", argv.index(_WRAPPER))) + 1
     return (*argv[:after_run], "-e", name, *argv[after_run:])
+
+
+def hide_variables(argv: Sequence[str], env: Mapping[str, str]) -> tuple[tuple[str, ...], dict[str, str]]:
+    """Returns the command and environment to execute: the wrapper gets the container's variables in its environment.
+
+    A command without the wrapper is unchanged. So is one of kvtierd up to 0.2.0, which does not mark its options' end.
+    """
+    if "--owner" not in wrapper_options(argv):
+        return tuple(argv), dict(env)
+    wrapper_end = argv.index("--", argv.index(_WRAPPER))
+    run_end = _image_index(argv) - 1
+    run, env_options = split_off_env_options(argv[wrapper_end:run_end])
+    hidden = (*argv[:wrapper_end], "--env-options-from", ENV_OPTIONS_VARIABLE, *run, *argv[run_end:])
+    return hidden, {**env, ENV_OPTIONS_VARIABLE: json.dumps(env_options)}
+
+
+def with_hidden_variables(spec: UnitSpec) -> UnitSpec:
+    """Returns the unit as ``hide_variables`` changes it. The digest stays."""
+    argv, env = hide_variables(spec.argv, spec.env)
+    return spec.model_copy(update={"argv": argv, "env": env, "planned_digest": spec.digest})
 
 
 def image_of(argv: Sequence[str]) -> str:

@@ -8,10 +8,13 @@ import json
 import sys
 
 _PROGRAM = """
-import json, sys
+import json, os, sys
 words = sys.argv[1:]
 with open(sys.argv[0] + ".calls", "a") as calls:
     print(json.dumps(words), file=calls)
+if words[0] == "create":
+    with open(sys.argv[0] + ".given", "w") as given:
+        json.dump([dict(os.environ), sys.stdin.read()], given)
 with open(sys.argv[0] + ".answers") as file:
     answers = json.load(file)
 code, out, err = next(answer for start, answer in reversed(answers) if " ".join(words).startswith(start))
@@ -57,6 +60,10 @@ class StandInDocker:
             "HostsPath": str(hosts),
         }
         self.answer(f"container inspect {name}", json.dumps([found]))
+
+    def given_to_create(self):
+        """The environment and the standard input of the last ``create``."""
+        return json.loads(self.path.with_suffix(".given").read_text())
 
     def calls(self, verb):
         calls = map(json.loads, self.path.with_suffix(".calls").read_text().splitlines())

@@ -26,7 +26,7 @@ from kvtierd.host.mounted_paths import inspect_path
 from kvtierd.host.sandbox import run_outside
 from kvtierd.host.software.interpreters import PROBE, parse_probe
 from kvtierd.host.view import CommandResult, HostView
-from kvtierd.plan.docker import IMAGE_CANN_HOME, docker_client_env, query_argv
+from kvtierd.plan.docker import IMAGE_CANN_HOME, docker_client_env, hide_variables, query_argv
 from kvtierd.plan.environment import (
     CANN_VARIABLE,
     SEARCH_PATHS,
@@ -93,7 +93,7 @@ class EnvironmentProber:
                 ascend=self.inventory.ascend if has_driver else None,
                 deadline_seconds=seconds,
             )
-            outer = docker_client_env(self.toolchain, env)
+            argv, outer = hide_variables(argv, docker_client_env(self.toolchain, env))
             # The extra seconds let the wrapper end the container at its own deadline, before the wrapper is killed.
             return await run_outside(self.view, argv, timeout_seconds=seconds + 5, env=outer, user=who)
 

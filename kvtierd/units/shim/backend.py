@@ -23,6 +23,7 @@ from typing import Any
 from kvtierd.base.tasks import spawn, suppress_and_log
 from kvtierd.base.wording import pluralize
 from kvtierd.errors import UnitError
+from kvtierd.plan.docker import with_hidden_variables
 from kvtierd.plan.model import LogProbe, UnitSpec
 from kvtierd.quantities import parse_cpu_list
 from kvtierd.units import procfs
@@ -93,6 +94,7 @@ class ShimBackend:
         """
         if not spec.argv:
             raise UnitError(f"{spec.id} has no command", code="unit.exec")
+        spec = with_hidden_variables(spec)
         request = {
             "unit_id": spec.id,
             "instance": secrets.token_hex(8),

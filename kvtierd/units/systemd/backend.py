@@ -22,6 +22,7 @@ from kvtierd.base.tasks import suppress_and_log
 from kvtierd.base.wording import pluralize
 from kvtierd.errors import UnitError
 from kvtierd.host.environment_file import format_environment_file
+from kvtierd.plan.docker import with_hidden_variables
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import UnitProcess, signal_number
 from kvtierd.units.systemd import journal
@@ -96,6 +97,7 @@ class SystemdBackend:
         service = service_name(spec.id)
         if spec.secret_files:
             raise unmasked_secrets_error(spec)
+        spec = with_hidden_variables(spec)
         program = resolve_program(spec)
         try:
             environment = format_environment_file(spec.env)

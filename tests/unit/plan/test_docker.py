@@ -7,7 +7,13 @@ import pytest
 
 from kvtierd.host.inventory import read_npus
 from kvtierd.host.view import CommandResult, HostView
-from kvtierd.plan.docker import IMAGE_CANN_HOME, container_env, container_of, query_argv
+from kvtierd.plan.docker import (
+    IMAGE_CANN_HOME,
+    container_env,
+    container_of,
+    query_argv,
+    with_hidden_variables,
+)
 from kvtierd.plan.inventory import AscendInstall
 from kvtierd.settings.section import RunnerSettings
 from tests.support.plan_lab import TOOLS, FakeDriver, configured, engine, host, plan
@@ -169,6 +175,14 @@ def test_paths_reach_only_the_container_and_secrets_stay_out_of_argv():
     assert "--preload-of" not in made.argv, "the operator's LD_PRELOAD wins"
 
 
+def test_what_is_executed_has_no_value_in_its_command_and_the_plans_digest():
+    planned = unit(docker_args=["-e", "A=s3cret"], drivers={"fake": FakeDriver(env={"HOME": "/s3cret"})})
+    executed = with_hidden_variables(planned)
+    assert str(planned.argv).count("s3cret") == 2
+    assert "s3cret" not in str(executed.argv)
+    assert executed.digest == planned.digest
+
+
 def test_the_operators_network_and_log_driver_replace_ours():
     argv = unit(docker_args=["--network", "host", "--log-driver=journald"]).argv
     assert [word for word in argv if word.startswith(("--net", "--log"))] == [
@@ -178,8 +192,8 @@ def test_the_operators_network_and_log_driver_replace_ours():
 
 
 def test_a_query_gets_no_cards():
-    words = ["--device", "/dev/davinci0", "-u", "7", "--entrypoint=/e"]
+    words = ["--device", "/dev/davinci0", "-u", "7", "--entrypoint=/e", "-eA=1"]
     settings = RunnerSettings(runner="docker", image="i", privileged=True, docker_args=words)
     argv = query_argv(TOOLS, settings, command=("true",), env={}, ascend=AscendInstall(), deadline_seconds=5)
-    assert {"-u", "7", "--entrypoint=/e", "--env=ASCEND_VISIBLE_DEVICES="} <= set(argv)
+    assert {"-u", "7", "--entrypoint=/e", "-e=A=1", "--env=ASCEND_VISIBLE_DEVICES="} <= set(argv)
     assert {"--device", "/dev/davinci0", "--privileged"}.isdisjoint(argv)
