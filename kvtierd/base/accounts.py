@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import grp
 import os
 import pwd
 import stat
@@ -16,6 +17,9 @@ if TYPE_CHECKING:
 
 # The gid of "nogroup" or "nobody".
 NO_GROUP = 65534
+# Its members may use the control socket and read the settings.
+OPERATORS_GROUP = "kvtierd"
+SETTINGS_FILE_MODE = 0o640
 
 
 class Account:
@@ -61,6 +65,20 @@ def file_owner(user: str | None) -> Account | None:
     """
     account = None if user is None or os.geteuid() != 0 else find_account(user)
     return account if account and account.owner[0] else None
+
+
+def find_operators_gid() -> int | None:
+    """Returns the gid of ``OPERATORS_GROUP``; ``None`` on a host without that group."""
+    try:
+        return grp.getgrnam(OPERATORS_GROUP).gr_gid
+    except KeyError:
+        return None
+
+
+def new_settings_owner() -> tuple[int, int] | None:
+    """Returns root's uid and the operators' gid; ``None`` (no chown) without that group, or if we are not root."""
+    gid = find_operators_gid()
+    return (0, gid) if gid is not None and os.geteuid() == 0 else None
 
 
 def account_for_program(program: str, user: str | None = None) -> Account | None:

@@ -113,8 +113,10 @@ def socket_path(settings: Path | None, socket: Path | None, *, needs_settings: b
         return Path(load_selected_settings(settings).paths.runtime) / DEFAULT_SOCKET.name
     except InvalidSettingsError as error:
         runtime = find_runtime_dir(file, os.environ) or (None if is_explicit else DEFAULT_SOCKET.parent)
-        # A drop-in that only root may read is no mistake, and the daemon checks it.
+        # A file that this user may not read is no mistake, and the daemon checks it.
         private = {str(path) for path in unreadable_drop_ins(file.absolute())}
+        if not is_explicit and not os.access(file, os.R_OK):
+            private.add(str(file))
         problems = [problem for problem in error.problems if problem.file not in private]
         if runtime is not None and not problems:
             return runtime / DEFAULT_SOCKET.name

@@ -195,6 +195,7 @@ def _write_settings_and_secrets(output: Path, text: str, result: ImportResult) -
 
     Overwrites nothing: raises ``KvtierError`` if a file exists or cannot be written.
     """
+    from kvtierd.base.accounts import SETTINGS_FILE_MODE, new_settings_owner
     from kvtierd.importing.rights import has_private_source as is_private
     from kvtierd.importing.toml_text import format_settings_toml
     from kvtierd.settings.sources import DROP_IN_DIRECTORY
@@ -216,7 +217,9 @@ def _write_settings_and_secrets(output: Path, text: str, result: ImportResult) -
     # Not every secret in a private source can be recognised.
     has_private_source = any(is_private(engine.found) for engine in result.engines)
     # The settings are written last, so that they never exist without their secrets.
-    files[output] = (text, 0o600 if has_private_source else 0o644, None)
+    files[output] = (
+        (text, 0o600, None) if has_private_source else (text, SETTINGS_FILE_MODE, new_settings_owner())
+    )
     created: list[Path] = []
     try:
         for path, (content, mode, owner) in files.items():

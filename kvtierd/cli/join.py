@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
+import stat
 import tempfile
 import tomllib
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Annotated
 
 import typer
 
+from kvtierd.base.accounts import SETTINGS_FILE_MODE, new_settings_owner
 from kvtierd.base.files import write_atomic
 from kvtierd.base.openat import opener
 from kvtierd.cli.common import (
@@ -217,11 +219,18 @@ def _copy_file(source: Path, destination: Path) -> None:
 def _write_if_changed(path: Path, text: str, *, private: bool) -> None:
     """Writes the file unless it already has this text.
 
-    Only a written file gets mode 0600 if ``private``. Otherwise the mode stays, and is 0644 for a new file.
+    A file that was closed to other users keeps its mode and, as root, its owner. Any other becomes 0640 root:kvtierd.
+    With ``private``, only the owner can read the written file.
     """
-    if _read_if_exists(path) != text.encode():
-        mode = path.stat().st_mode & 0o777 if path.exists() else 0o644
-        write_atomic(path, text.encode(), mode=0o600 if private else mode)
+    if _read_if_exists(path) == text.encode():
+        return
+    mode = SETTINGS_FILE_MODE
+    owner = new_settings_owner()
+    status = path.stat() if path.exists() else None
+    if status is not None and not status.st_mode & stat.S_IROTH:
+        mode = status.st_mode & 0o777
+        owner = (status.st_uid, status.st_gid) if os.geteuid() == 0 else None
+    write_atomic(path, text.encode(), mode=0o600 if private else mode, owner=owner)
 
 
 def _run_systemctl(verb: str) -> None:

@@ -16,13 +16,12 @@ import grpc
 from grpc_health.v1 import _async as health_async
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from kvtierd.base.accounts import OPERATORS_GROUP
 from kvtierd.control.callers import is_operator
 from kvtierd.control.handlers import SERVICE, Context, Handler, abort, grpc_service
 from kvtierd.control.proxy import ControlProxy
 from kvtierd.control.wire import CHANNEL_OPTIONS, MAX_SOCKET_PATH_BYTES
 from kvtierd.errors import KvtierError, StateError
-
-SOCKET_GROUP = "kvtierd"
 
 
 class _RefusingHandler(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # generic for mypy only
@@ -86,7 +85,7 @@ class ControlServer:
         for server in self._servers.values():
             await server.start()
         with contextlib.suppress(KeyError, PermissionError):
-            os.chown(self._path, -1, grp.getgrnam(SOCKET_GROUP).gr_gid)
+            os.chown(self._path, -1, grp.getgrnam(OPERATORS_GROUP).gr_gid)
         for service in ("", SERVICE.full_name):
             await self._health.set(service, health_pb2.HealthCheckResponse.SERVING)
         await self._proxy.start(listener)  # last: it passes callers on to the servers at once

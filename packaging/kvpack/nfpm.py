@@ -29,7 +29,12 @@ HOST_PYTHON = {"deb": (f"python{X_Y}",), "rpm": (f"python(abi) = {X_Y}", f"/usr/
 INTERPRETER = f"kvtierd-python{X_Y}"  # kvtierd provides it; the others install into this version's directory
 SCRIPTS = {
     "deb": {"postinstall": "deb-postinst", "preremove": "deb-prerm", "postremove": "deb-postrm"},
-    "rpm": {"postinstall": "rpm-post", "preremove": "rpm-preun", "postremove": "rpm-postun"},
+    "rpm": {
+        "preinstall": "rpm-pre",
+        "postinstall": "rpm-post",
+        "preremove": "rpm-preun",
+        "postremove": "rpm-postun",
+    },
 }
 RPM_POSTTRANS = "rpm-posttrans"
 # Directories that belong to others; all others are the package's own.
@@ -240,8 +245,9 @@ def _extract_used_functions(common: str, script: str) -> str:
 def _list_content_entries(root: Path, form: str, epoch: int) -> list[dict[str, object]]:
     """Returns nfpm's entry for each path below ``root``, except ``SHARED_DIRECTORIES``.
 
-    Every entry belongs to root and has ``epoch`` as its mtime. Files in etc/ are marked as configuration. For rpm,
-    documents and licences are marked too, and shared libraries get mode 0755.
+    Every entry belongs to root and has ``epoch`` as its mtime. Files in etc/ are marked as configuration, and
+    only the group kvtierd can read them too. For rpm, documents and licences are marked, and shared libraries get
+    mode 0755.
     """
     entries: list[dict[str, object]] = []
     for path in sorted(root.rglob("*")):
@@ -260,6 +266,7 @@ def _list_content_entries(root: Path, form: str, epoch: int) -> list[dict[str, o
             info["mode"] = path.stat().st_mode & 0o7777
             if relative.startswith("etc/"):
                 entry["type"] = "config|noreplace"
+                info |= {"group": "kvtierd", "mode": 0o640}
             elif form == "rpm" and relative.startswith(("usr/share/doc/", "usr/share/man/")):
                 entry["type"] = "doc"
             elif form == "rpm" and relative.startswith("usr/share/licenses/"):

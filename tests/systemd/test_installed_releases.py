@@ -40,12 +40,15 @@ def host(request: pytest.FixtureRequest, dist: Path) -> Iterator[Host]:
 def test_an_upgrade_and_the_way_back_fail_no_request_and_restart_no_unit(host: Host) -> None:
     units = host.pids()
     versions = [json.loads(host.run("kvtierctl", "version", "--json"))]
+    show_rights = ("stat", "--format", "%a %U %G", "/etc/kvtierd/kvtierd.toml")
+    rights = host.run(*show_rights)
     with host.load(ENGINE_PORT) as results:
         for version in ("next", "this"):
             old = host.daemon_pid()
             host.install(version, "--option=Dpkg::Options::=--force-confold")
             host.until_another_daemon(old, 60)
             assert host.pids() == units
+            assert host.run(*show_rights) == rights
             versions.append(json.loads(host.run("kvtierctl", "version", "--json")))
     assert set(results) == {"ok"}
     assert versions[0] == versions[2] != versions[1]

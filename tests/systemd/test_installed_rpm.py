@@ -95,6 +95,7 @@ def test_the_installation_makes_user_and_directories_and_starts_nothing(host: Rp
     assert host.run("stat", "-c", "%a %U", "/var/lib/kvtierd", "/var/log/kvtierd").split() == [
         "755", "root", "755", "root",
     ]  # fmt: skip
+    assert host.run("stat", "-c", "%a %U %G", SETTINGS_FILE).strip() == "640 root kvtierd"
     verified = host.run("rpm", "--verify", "--nodeps", "kvtierd", "kvtierd-plugin-vllm", check=False)
     assert verified == "", "every file is as the package has it"
 

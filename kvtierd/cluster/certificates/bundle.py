@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
+import stat
 import tempfile
 import tomllib
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ from typing import Annotated
 
 from pydantic import BaseModel, Field
 
+from kvtierd.base.accounts import find_operators_gid
 from kvtierd.base.files import write_atomic
 from kvtierd.base.state_file import StateFile, StateFormat
 from kvtierd.cluster.certificates.tls import PeerTls
@@ -37,7 +39,7 @@ class NodeBundle(BaseModel):
 
     ``ca``, ``certificate`` and ``key`` are PEM; ``settings`` is ``None`` in a bundle without settings.
 
-    ``private`` names the drop-ins that not everybody could read, and has "" for the settings file itself.
+    ``private`` names the drop-ins that the group kvtierd could not read, and has "" for the settings file itself.
     """
 
     cluster: str
@@ -100,8 +102,7 @@ class NodeBundle(BaseModel):
         if node.get("name", self.node) != self.node or node.get("address", address) != address:
             return []
         texts = {name: text for name, text in texts.items() if name not in left_out}
-        # 0o004 is the permission of other users to read.
-        self.private = tuple(name for name in texts if not sources[name].stat().st_mode & 0o004)
+        self.private = tuple(name for name in texts if not _can_operators_read(sources[name]))
         self.settings = texts.pop("")
         self.drop_ins = texts
         return left_out
@@ -192,6 +193,13 @@ class NodeBundle(BaseModel):
             )
             self.install_certificates(tls)
             yield tls
+
+
+def _can_operators_read(file: Path) -> bool:
+    """Returns whether the file's mode lets the group kvtierd read it, as its group or as other users."""
+    status = file.stat()
+    permission = stat.S_IRGRP if status.st_gid == find_operators_gid() else stat.S_IROTH
+    return bool(status.st_mode & permission)
 
 
 def _probe_peer_trust(cluster: ClusterSettings, peer: PeerSettings) -> str | None:

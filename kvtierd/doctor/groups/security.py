@@ -164,7 +164,7 @@ async def check_directories(context: CheckContext) -> Outcome:
     "settings-file",
     title="Settings file permissions",
     why="The settings name programs that kvtierd starts, as root unless a user is set.",
-    fix="chown root:root /etc/kvtierd/kvtierd.toml; chmod 644 /etc/kvtierd/kvtierd.toml; the same for its directories (755)",
+    fix="chown root:kvtierd FILE; chmod 640 FILE; for a directory: chown root:root DIR; chmod 755 DIR",
 )
 async def check_settings_file(context: CheckContext) -> Outcome:
     """Only root can change the settings file, its directory and its drop-ins.

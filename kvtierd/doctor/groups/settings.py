@@ -25,7 +25,8 @@ def check_settings_valid(context: CheckContext) -> Outcome:
     if context.settings_file is None:
         return note(
             "there is no settings file: checks that need one were skipped",
-            "cp /usr/share/doc/kvtierd/examples/single-host-a2.toml /etc/kvtierd/kvtierd.toml, then edit it",
+            "install -m 0640 -g kvtierd /usr/share/doc/kvtierd/examples/single-host-a2.toml /etc/kvtierd/kvtierd.toml,"
+            " then edit it",
         )
     main_file = context.settings_file.absolute()
     is_main_private = os.access(main_file, os.F_OK) and not os.access(main_file, os.R_OK, effective_ids=True)

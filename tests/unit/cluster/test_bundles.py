@@ -1,6 +1,7 @@
 """Bundles and the verbs that install them. tests/cluster/test_growing_real.py has them with running peers."""
 
 import datetime
+import grp
 import json
 import os
 import stat
@@ -83,7 +84,20 @@ def test_settings_with_secrets_stay_private(hosts, tmp_path):
     hosts.target.write_text('[pool]\ndram = "32GiB"\n')
     hosts.run("join", hosts.bundle(), "-s", hosts.target)
     files = (hosts.target, hosts.etc / "conf.d/secrets.toml", hosts.etc / "conf.d/open.toml")
-    assert [stat.S_IMODE(file.stat().st_mode) for file in files] == [0o600, 0o600, 0o644]
+    assert [stat.S_IMODE(file.stat().st_mode) for file in files] == [0o600, 0o600, 0o640]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("before", "after"), [(0o644, 0o640), (0o640, 0o640), (0o600, 0o600)])
+def test_settings_of_the_operators_group_stay_with_that_group(hosts, monkeypatch, before, after):
+    gid = 4711 if os.geteuid() == 0 else os.getegid()
+    monkeypatch.setattr("grp.getgrnam", lambda name: grp.struct_group((name, "x", gid, [])))
+    hosts.target.write_text('[pool]\ndram = "32GiB"\n')
+    for file, mode in ((hosts.source, 0o640), (hosts.target, before)):
+        file.chmod(mode)
+        os.chown(file, -1, gid)
+    hosts.run("join", hosts.bundle(), "-s", hosts.target)
+    assert (stat.S_IMODE(hosts.target.stat().st_mode), hosts.target.stat().st_gid) == (after, gid)
 
 
 @pytest.mark.slow

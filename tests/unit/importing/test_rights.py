@@ -157,7 +157,7 @@ def test_a_private_file_is_read_only_for_root_and_gives_private_settings(place, 
         has_value = "4711" in result.get("settings", "").replace(str(place), "")
         return stat.S_IMODE(output.stat().st_mode) if has_value else None
 
-    assert mode_of_settings_with_the_value(NOBODY, 0o644) == 0o644
+    assert mode_of_settings_with_the_value(NOBODY, 0o644) == 0o640
     assert mode_of_settings_with_the_value(ROOT, 0o640) == 0o600
     assert mode_of_settings_with_the_value(NOBODY, 0o640) is None
 
@@ -206,7 +206,7 @@ def test_a_script_in_a_closed_directory_gives_private_settings(place, kvtierctl)
     script.parent.chmod(0o700)
     kvtierctl("import", script, *RECORDED, "--output", place / "closed.toml")
     modes = {file.stem: stat.S_IMODE(file.stat().st_mode) for file in place.glob("*.toml")}
-    assert modes == {"open": 0o644, "closed": 0o600}
+    assert modes == {"open": 0o640, "closed": 0o600}
 
 
 @pytest.mark.parametrize(
