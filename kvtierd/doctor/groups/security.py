@@ -1,4 +1,4 @@
-"""Security checks: permissions of keys and programs, exposed secrets, and unauthenticated ports."""
+"""Security checks: permissions of keys and programs, and unauthenticated ports."""
 
 from __future__ import annotations
 
@@ -6,9 +6,6 @@ import ipaddress
 import re
 from typing import Final
 
-from kvtierd.base.secrets.redact import secrets_in
-from kvtierd.base.secrets.rules import is_secret_name
-from kvtierd.base.wording import pluralize
 from kvtierd.checks import (
     CannotTellError,
     CheckContext,
@@ -18,12 +15,10 @@ from kvtierd.checks import (
     fail,
     note,
     ok,
-    unknown,
     warn,
     worst,
 )
 from kvtierd.doctor.host_files import stat_file
-from kvtierd.doctor.processes import read_processes, user_processes
 from kvtierd.settings import Settings
 
 GROUP = Group("security")
@@ -284,52 +279,6 @@ def check_engine_api(context: CheckContext) -> Outcome:
         if not _is_loopback(engine.host) and not keyed:
             outcomes.append(note(f"{engine.name} listens on {engine.host} and has no API key"))
     return worst(outcomes, ", ".join(f"{e.name} on {e.host}" for e in settings.engine))
-
-
-@GROUP.check(
-    "secrets",
-    title="Handling of secrets",
-    why="Every user of the host can read command lines with ps, and settings files are often copied or shared.",
-    fix="pass the secret in a file with mode 0600 (--config of vLLM and SGLang), or in a variable that only the"
-    " engine's user can read",
-)
-def check_secrets(context: CheckContext) -> Outcome:
-    """No secret is in ``[[engine]]`` or on a command line. Values are never printed.
-
-    Warns otherwise; the given command and all running processes count. Unknown if /proc is unreadable.
-    """
-    outcomes = []
-    settings = context.settings
-    for engine in settings.engine if settings is not None else ():
-        outcomes += [
-            warn(f"engine {engine.name}: {where} has {name}")
-            for where, given in (("args", engine.args), ("env", engine.env))
-            for name, value in given.items()
-            if secrets_in({name: value})
-        ]
-    outcomes += [warn(f"the given command has {flag}") for flag in secret_flags(context.engine_argv)]
-    listed = user_processes(read_processes(context.view))
-    for process in listed:
-        outcomes += [
-            warn(f"{process.program} (pid {process.pid}) has {flag}") for flag in secret_flags(process.argv)
-        ]
-    if not listed and not outcomes and not context.view.names("/proc"):
-        return unknown("/proc cannot be read")
-    return worst(outcomes, f"none in {pluralize(len(listed), 'process')}")
-
-
-def secret_flags(argv: tuple[str, ...]) -> list[str]:
-    """Returns the options of this command line that carry a secret, in the next word or after ``=``.
-
-    A value that looks like an option, an absolute path or a variable is no secret.
-    """
-    flags = []
-    for word, following in zip(argv, (*argv[1:], ""), strict=False):
-        flag, equals, value = word.partition("=")
-        value = value if equals else following
-        if flag[:1] == "-" and is_secret_name(flag) and value and not value.startswith(("-", "/", "$")):
-            flags.append(flag)
-    return list(dict.fromkeys(flags))
 
 
 def _is_loopback(address: str) -> bool:

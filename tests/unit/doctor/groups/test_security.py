@@ -1,7 +1,5 @@
 import pytest
 
-from kvtierd.doctor.groups.security import secret_flags
-from tests.support.mentions import Mentions
 from tests.unit.doctor.groups.small_host import SmallHost
 
 CLUSTER = """[node]
@@ -23,33 +21,6 @@ def stat(host, path, line, *, follow=False, there=True):
         host.put(path)
     words = ("stat", "-L") if follow else ("stat",)
     host.command(*words, "-c", "%a %U %G %F", path, out=line + "\n")
-
-
-@pytest.mark.parametrize(
-    ("argv", "found"),
-    [
-        (("vllm", "serve", "--api-key", "sk-1"), ["--api-key"]),
-        (("vllm", "serve", "--api-key=sk-1"), ["--api-key"]),
-        (("sglang", "--admin-api-key", "x", "--api_key", "y"), ["--admin-api-key", "--api_key"]),
-        (("curl", "--hf-token", "t"), ["--hf-token"]),
-        (("vllm", "--api-key"), []),
-        (("vllm", "--api-key", "--port", "1"), []),
-        (("vllm", "--api-key", "$KEY"), []),
-        (("vllm", "--api-key-file", "/etc/key"), []),
-        (("vllm", "--max-tokens", "5", "--tokenizer", "x"), []),
-        ((), []),
-    ],
-)
-def test_options_with_a_secret_are_named(argv, found):
-    assert secret_flags(argv) == found
-
-
-def test_the_secret_itself_is_never_shown(host):
-    host.process(7, "vllm", "serve", "--api-key", "hush-hush")
-    found = host.find("security.secrets", engine=("sglang", "--admin-api-key=hush-too"))
-    assert found.severity == "warn"
-    assert found.found == Mentions("pid 7", "--api-key")
-    assert "hush" not in found.found
 
 
 @pytest.mark.parametrize(
