@@ -222,7 +222,7 @@ class EngineLaunch(Record):
 
     Attributes:
         argv: The command line, for execve: no shell reads it again. It is public (ps, status), so it holds no secret.
-        env: The complete environment; nothing is inherited. It is public too. Omit ``NOTIFY_SOCKET`` and ``WATCHDOG_*``.
+        env: The complete environment; nothing is inherited. Omit ``NOTIFY_SOCKET`` and ``WATCHDOG_*``.
         files: Files to write before the start. Secrets belong here, with mode ``0600``.
         extra_ports: Its TCP ports besides ``port``, by purpose. kvtierd refuses collisions between the engines of a host.
         rank_ports: If each data-parallel rank has an HTTP server of its own: their ports by rank, beginning with ``port``.

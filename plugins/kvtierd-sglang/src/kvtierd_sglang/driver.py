@@ -402,8 +402,7 @@ class SglangDriver:
         SGLang requires that key to attach or detach L3. Settings that would expose it, or that name another ``config``,
         are refused.
 
-        The key goes in a file. SGLang 1.0 also reads it from the environment, but local users can read a service's
-        environment.
+        The key goes in a file. SGLang reads it from the environment only since 1.0.
         """
         if _may_expose_admin_key(context) and not ipaddress.ip_address(context.host).is_loopback:
             remarks.refuse(
