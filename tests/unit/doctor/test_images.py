@@ -1,10 +1,12 @@
 """The checks that run Python in the planned images. Here a directory is the image; tests/host has real containers."""
 
+import json
 import shutil
 import sys
 
 import pytest
 
+from kvtierd.base.docker_variables import ENV_OPTIONS_VARIABLE
 from kvtierd.checks import CheckContext
 from kvtierd.doctor.groups import docker
 from kvtierd.host import sandbox
@@ -29,7 +31,8 @@ class DirectoryImage:
         program = argv[-1]
         if self.forbids_threads and "seccomp=unconfined" not in argv:
             program = f"import threading; threading.stack_size(1 << 60)\n{program}"
-        inside = {name: value for name, value in env.items() if name in argv} | {
+        env_options = json.loads(env[ENV_OPTIONS_VARIABLE])
+        inside = {name: value for name, value in env.items() if f"-e={name}" in env_options} | {
             "PYTHONPATH": str(self.directory)
         }
         return await SystemRunner().run(
