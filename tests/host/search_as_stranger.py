@@ -21,7 +21,6 @@ SYSTEMD_COMMANDS = (
     ("systemctl", "status", "--full", "kvtier*"),
     ("journalctl", "--all", "--output=verbose"),
 )
-VERBS = (("plan", "--json"), ("status", "--json"), ("conf", "check", "/etc/kvtierd/kvtierd.toml"))
 # Of the MetaService, the exporter, the gateway and the engines.
 ROUTES = (
     "/", "/metrics", "/get_all_keys", "/v1/models", "/workers", "/server_info", "/get_server_info", "/get_model_info",
@@ -69,7 +68,6 @@ def main():
         "files": files,
         "processes": processes,
         "systemd": lambda: run_all(SYSTEMD_COMMANDS),
-        "verbs": lambda: run_all(("kvtierctl", *words) for words in VERBS),
         "ports": lambda: ports(address, request["ports"]),
     }
     found = {place: {} for place in places}

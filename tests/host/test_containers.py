@@ -239,8 +239,11 @@ def test_a_shutdown_drains_the_engine_before_the_pool_and_docker_stop(boot):
 
 def test_podman_works_under_the_shipped_service(boot):
     host = boot(client="podman")
-    host.start('[node]\ncontainer_client = "podman"\n' + SETTINGS)
+    variables = 'docker_args = ["-e", "A=a b", "--env=XDG_B= \'b\' #", "-eCONTAINER_HOST=ssh://c.invalid", "-e", "LD_D="]\n'
+    host.start('[node]\ncontainer_client = "podman"\n' + SETTINGS + variables)
     wrapper = host.until_ready()[ENGINE]["pid"]
+    inside = set(host.containers("podman")[ENGINE]["Config"]["Env"])
+    assert {"A=a b", "XDG_B= 'b' #", "CONTAINER_HOST=ssh://c.invalid", "LD_D="} <= inside
     assert "emptied: from L3" in host.run("kvtierctl", "verify", "qwen3", "--yes")
     host.run("kvtierctl", "purge", "--yes")
     host.run("kill", "-KILL", str(wrapper))

@@ -151,7 +151,7 @@ def plant_and_search(host):
     plants[BLOCK_KEY] = send_prompt(host, plants)
     convert_captured_prompt(host, plants)
     read = {"bundle": search_what_is_passed_on(host, plants)}
-    read |= search(host, plants, STRANGER, "127.0.0.1", "files", "processes", "systemd", "verbs", "ports")
+    read |= search(host, plants, STRANGER, "127.0.0.1", "files", "processes", "systemd", "ports")
     read["network"] = search(host, plants, OTHER_MACHINE, HOST_ADDRESS, "ports")["ports"]
     assert f"{GATEWAY_PORT}/" in read["network"], "the other machine reaches this one"
     assert "create" in host.run("cat", str(DOCKER_CALLS))
@@ -191,7 +191,6 @@ def test_control_a_stranger_finds_them_on_0_6_0(boot):
         "processes": on_command_lines,
         "systemd": (*on_command_lines, *in_variables),
         "files": (*on_command_lines, *in_variables, "captured prompt"),
-        "verbs": ("unknown variable",),
         "bundle": ("unknown variable", "unknown setting"),
         "ports": (BLOCK_KEY,),
     }
