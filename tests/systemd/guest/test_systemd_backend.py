@@ -165,7 +165,7 @@ async def test_arguments_and_environment_arrive_word_for_word(backend: SystemdBa
     given |= ODD_VARIABLES
     code = """
         import json, sys, time
-        entries = open("/proc/self/environ").read().split(chr(0))
+        entries = open("/proc/self/environ", newline="").read().split(chr(0))
         print(json.dumps([sys.argv[1:], dict(entry.split("=", 1) for entry in entries if entry)]))
         time.sleep(300)
     """
