@@ -146,6 +146,9 @@ def build_engine_table(
         table[part] = {key: value for key, value in values.items() if key not in secret_values}
         if secret_values:
             secrets[part] = secret_values
+    if secrets:
+        names = ", ".join(key for values in secrets.values() for key in values)
+        remarks.append(f"{names}: kept in a file of mode 0600")
 
     built = EngineTable(engine, imported, table, secrets, secret_files, [*remarks, *imported.remarks], dies)
     if engine.further_ranks:
