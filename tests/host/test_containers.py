@@ -68,7 +68,7 @@ def test_what_a_container_gets_and_what_it_leaves_on_the_host(host):
     assert host.run("docker", "exec", ENGINE, "sh", "-c", "command -v python3").strip() == PYTHON
     assert inside["LD_PRELOAD"] == JEMALLOC
     wrapper = host.units()[ENGINE]["pid"]
-    assert not re.search(r"\b(PYTHONPATH|LD_\w+|HOME)=", host.run("cat", f"/proc/{wrapper}/environ"))
+    assert not re.search(r"(^|\0)(PYTHONPATH|LD_\w+|HOME)=", host.run("cat", f"/proc/{wrapper}/environ"))
 
     host.until(lambda: "docker does not enforce memory_max" in reason(host, ENGINE))
     assert "engine.nice-ignored" in [note["code"] for note in host.json("plan")["notes"]]

@@ -19,7 +19,7 @@ from tests.support.packages import released
 from tests.support.releases import RELEASES
 
 PLANT_NAMES = (
-    "token", "unknown variable", "container's path", "proxy password", "docker_args", "api-key", "hf-token",
+    "token", "unknown variable", "container-only variable", "proxy password", "docker_args", "api-key", "hf-token",
     "host engine's variable", "drop-in", "config file", "gateway key", "unknown setting", "prompt", "captured prompt",
 )  # fmt: skip
 BLOCK_KEY = "key of the prompt's block"  # whoever has it can ask the pool for the block
@@ -48,7 +48,7 @@ args = {{ api-key = "{plants["api-key"]}", hf-token = "{plants["hf-token"]}" }}
 [engine.env]
 MODELSCOPE_API_TOKEN = "{plants["token"]}"
 SITE_LICENCE = "{plants["unknown variable"]}"
-XDG_DATA_HOME = "/data/{plants["container's path"]}"
+XDG_SESSION_COOKIE = "{plants["container-only variable"]}"
 https_proxy = "http://me:p@{plants["proxy password"]}@proxy.invalid:3128"
 """
     return f"""{POOL}{META}{engine(more=in_container)}
@@ -168,7 +168,14 @@ def test_a_stranger_finds_no_secret_and_no_prompt(boot, dist):
     plants, found = plant_and_search(host)
 
     in_container = host.run("docker", "exec", IN_CONTAINER, "env")
-    for name in ("token", "unknown variable", "container's path", "proxy password", "docker_args", "drop-in"):
+    for name in (
+        "token",
+        "unknown variable",
+        "container-only variable",
+        "proxy password",
+        "docker_args",
+        "drop-in",
+    ):
         assert plants[name] in in_container, name
     on_host = host.run("cat", f"/proc/{host.units()[ON_HOST]['pid']}/environ")
     assert plants["host engine's variable"] in on_host
@@ -185,7 +192,7 @@ def test_a_stranger_finds_no_secret_and_no_prompt(boot, dist):
 def test_control_a_stranger_finds_them_on_0_6_0(boot):
     host = boot_with_gateway(boot, released(RELEASES["0.6.0"]))
     _, found = plant_and_search(host)
-    on_command_lines = ("docker_args", "container's path", "api-key", "hf-token")
+    on_command_lines = ("docker_args", "container-only variable", "api-key", "hf-token")
     in_variables = ("token", "unknown variable", "proxy password", "host engine's variable", "drop-in")
     expected = {
         "processes": on_command_lines,
