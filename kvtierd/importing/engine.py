@@ -148,7 +148,7 @@ def build_engine_table(
             secrets[part] = secret_values
     if secrets:
         names = ", ".join(key for values in secrets.values() for key in values)
-        remarks.append(f"{names}: kept in a file of mode 0600, but systemctl show gives it to every user")
+        remarks.append(f"{names}: kept in a file of mode 0600")
 
     built = EngineTable(engine, imported, table, secrets, secret_files, [*remarks, *imported.remarks], dies)
     if engine.further_ranks:

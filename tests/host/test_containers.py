@@ -68,7 +68,7 @@ def test_what_a_container_gets_and_what_it_leaves_on_the_host(host):
     assert host.run("docker", "exec", ENGINE, "sh", "-c", "command -v python3").strip() == PYTHON
     assert inside["LD_PRELOAD"] == JEMALLOC
     wrapper = host.units()[ENGINE]["pid"]
-    assert not re.search(r"\b(PYTHONPATH|LD_\w+|HOME)=", host.run("cat", f"/proc/{wrapper}/environ"))
+    assert not re.search(r"(^|\0)(PYTHONPATH|LD_\w+|HOME)=", host.run("cat", f"/proc/{wrapper}/environ"))
 
     host.until(lambda: "docker does not enforce memory_max" in reason(host, ENGINE))
     assert "engine.nice-ignored" in [note["code"] for note in host.json("plan")["notes"]]
@@ -239,8 +239,11 @@ def test_a_shutdown_drains_the_engine_before_the_pool_and_docker_stop(boot):
 
 def test_podman_works_under_the_shipped_service(boot):
     host = boot(client="podman")
-    host.start('[node]\ncontainer_client = "podman"\n' + SETTINGS)
+    variables = 'docker_args = ["-e", "A=a b", "--env=XDG_B= \'b\' #", "-eCONTAINER_HOST=ssh://c.invalid", "-e", "LD_D="]\n'
+    host.start('[node]\ncontainer_client = "podman"\n' + SETTINGS + variables)
     wrapper = host.until_ready()[ENGINE]["pid"]
+    inside = set(host.containers("podman")[ENGINE]["Config"]["Env"])
+    assert {"A=a b", "XDG_B= 'b' #", "CONTAINER_HOST=ssh://c.invalid", "LD_D="} <= inside
     assert "emptied: from L3" in host.run("kvtierctl", "verify", "qwen3", "--yes")
     host.run("kvtierctl", "purge", "--yes")
     host.run("kill", "-KILL", str(wrapper))
