@@ -12,8 +12,7 @@ from collections.abc import Iterable
 
 import psutil
 
-from kvtierd.base.accounts import find_account
-from kvtierd.control.server import SOCKET_GROUP
+from kvtierd.base.accounts import OPERATORS_GROUP, find_account
 from kvtierd.errors import HostError
 from kvtierd.host.containers import container_pid
 
@@ -38,7 +37,7 @@ def look_up_accounts(unit_users: Iterable[str], client_users: Iterable[str]) -> 
     gid = None
     operators: list[str] = []
     with contextlib.suppress(KeyError):
-        group = grp.getgrnam(SOCKET_GROUP)
+        group = grp.getgrnam(OPERATORS_GROUP)
         gid = group.gr_gid
         operators = group.gr_mem
     uids = HostAccounts().uids | _find_uids([*unit_users, *operators])
