@@ -27,6 +27,7 @@ SLOW_CALL_SECONDS = {
     "ReportVerdict": 30.0,
     "ResetPolicy": 300.0,
     "SwitchL3": 120.0,  # the pool is drained, and the engine joins or leaves it after the wait
+    "FlushEngine": 60.0,
     "Purge": 660.0,  # it goes on for as long as it makes progress
     "Promote": 30.0,
     "ClusterStatus": 15.0,

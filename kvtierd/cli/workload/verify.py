@@ -370,6 +370,11 @@ def _resolve_managed_engine(
     if unit.hit_proof.takes_probes:
         with connect(settings, socket) as client:
             probes = client.probe_key(unit.id)
+
+    def flush_by_daemon() -> str:
+        with connect(settings, socket) as client:
+            return client.flush_engine(subject.spec.id).why_not
+
     # Probes still reach the pool that a proof has taken from the clients.
     is_only_withheld = bool(probes.key) and unit.hit_proof.verdict == "wrong"
     return dataclasses.replace(
@@ -379,6 +384,7 @@ def _resolve_managed_engine(
         probe_key=probes.key,
         probe_field=probes.field,
         proof_tokens=unit.hit_proof.prompt_tokens,
+        flush_by_daemon=flush_by_daemon,
     )
 
 

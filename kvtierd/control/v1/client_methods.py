@@ -62,6 +62,9 @@ class ClientMethods:
     def probe_key(self, unit: str | None = None) -> pb.ProbeKeyReply:
         return self._call("ProbeKey", pb.ProbeKeyRequest(unit=unit))
 
+    def flush_engine(self, unit: str | None = None) -> pb.FlushEngineReply:
+        return self._call("FlushEngine", pb.FlushEngineRequest(unit=unit))
+
     def peers(self) -> pb.PeersReply:
         return self._call("Peers", pb.PeersRequest())
 

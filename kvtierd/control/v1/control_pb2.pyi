@@ -1017,6 +1017,18 @@ class ProbeKeyReply(_message.Message):
     field: str
     def __init__(self, key: _Optional[str] = ..., field: _Optional[str] = ...) -> None: ...
 
+class FlushEngineRequest(_message.Message):
+    __slots__ = ("unit",)
+    UNIT_FIELD_NUMBER: _ClassVar[int]
+    unit: str
+    def __init__(self, unit: _Optional[str] = ...) -> None: ...
+
+class FlushEngineReply(_message.Message):
+    __slots__ = ("why_not",)
+    WHY_NOT_FIELD_NUMBER: _ClassVar[int]
+    why_not: str
+    def __init__(self, why_not: _Optional[str] = ...) -> None: ...
+
 class PluginsRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...

@@ -109,6 +109,11 @@ class ControlStub:
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.ProbeKeyRequest.SerializeToString,
                 response_deserializer=kvtierd_dot_v1_dot_control__pb2.ProbeKeyReply.FromString,
                 _registered_method=True)
+        self.FlushEngine = channel.unary_unary(
+                '/kvtierd.v1.Control/FlushEngine',
+                request_serializer=kvtierd_dot_v1_dot_control__pb2.FlushEngineRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_control__pb2.FlushEngineReply.FromString,
+                _registered_method=True)
         self.Peers = channel.unary_unary(
                 '/kvtierd.v1.Control/Peers',
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.PeersRequest.SerializeToString,
@@ -273,6 +278,13 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def FlushEngine(self, request, context):
+        """Empties the L1 and L2 of a running engine for `kvtierctl verify`, with a key that only the daemon has.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Peers(self, request, context):
         """The nodes of the cluster as this one sees them.
         """
@@ -425,6 +437,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ProbeKey,
                     request_deserializer=kvtierd_dot_v1_dot_control__pb2.ProbeKeyRequest.FromString,
                     response_serializer=kvtierd_dot_v1_dot_control__pb2.ProbeKeyReply.SerializeToString,
+            ),
+            'FlushEngine': grpc.unary_unary_rpc_method_handler(
+                    servicer.FlushEngine,
+                    request_deserializer=kvtierd_dot_v1_dot_control__pb2.FlushEngineRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_control__pb2.FlushEngineReply.SerializeToString,
             ),
             'Peers': grpc.unary_unary_rpc_method_handler(
                     servicer.Peers,
@@ -887,6 +904,33 @@ class Control:
             '/kvtierd.v1.Control/ProbeKey',
             kvtierd_dot_v1_dot_control__pb2.ProbeKeyRequest.SerializeToString,
             kvtierd_dot_v1_dot_control__pb2.ProbeKeyReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def FlushEngine(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtierd.v1.Control/FlushEngine',
+            kvtierd_dot_v1_dot_control__pb2.FlushEngineRequest.SerializeToString,
+            kvtierd_dot_v1_dot_control__pb2.FlushEngineReply.FromString,
             options,
             channel_credentials,
             insecure,

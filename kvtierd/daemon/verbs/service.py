@@ -20,6 +20,7 @@ from kvtierd.daemon.report import status_message, unit_message
 from kvtierd.daemon.status import StatusCollector
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.pool_wait import PROBLEM_SOURCE as WITHOUT_POOL
+from kvtierd.engines.verify.engine_under_test import describe_unit
 from kvtierd.engines.verify.watch import HitProofWatch
 from kvtierd.errors import KvtierError, PlanError, UnitError
 from kvtierd.gateway.membership import GatewayMembership
@@ -33,7 +34,7 @@ from kvtierd.plan.units import META_ID
 from kvtierd.pool.link import PoolLink
 from kvtierd.rollout.halts import ROLLBACK_ADVICE
 from kvtierd.units.unit_state import UnitState
-from kvtierd.units.views import UnitView
+from kvtierd.units.views import UnitView, placeholder_spec
 
 POLL_SECONDS = 0.05
 STOP_WAIT_SECONDS = 60.0
@@ -352,6 +353,14 @@ class NodeVerbs:
         return pb.ProbeKeyReply(
             key=self._node.proofs.records[unit_id].probe_key if field else "", field=field
         )
+
+    @verb("FlushEngine")
+    async def flush_engine(self, unit: str) -> pb.FlushEngineReply:
+        """Sends an engine the requests that empty its L1 and L2, or returns why it has none."""
+        node = self._node
+        spec = node.supervisor.running_spec(placeholder_spec(node.resolve_unit_id(unit)))
+        engine = describe_unit(spec, node.plugins.driver(spec.plugin or ""))
+        return pb.FlushEngineReply(why_not=await engine.send_flush())
 
     @verb("Plugins")
     def plugins(self) -> pb.PluginsReply:

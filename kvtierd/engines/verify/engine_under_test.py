@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
+import http
 from collections.abc import Callable, Mapping, Sequence
 from typing import TypeVar
 from urllib.parse import urlsplit
 
 from kvtierd.base.wording import unit_name
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.engines.client import call_engine
+from kvtierd.engines.client import EngineRefusedError, call_engine
 from kvtierd.engines.ranks import RankAddress
 from kvtierd.errors import UsageError, WorkloadError
 from kvtierd.plan.engine import EngineContext, EngineDriver
@@ -20,6 +22,7 @@ from kvtierd.plan.units import resolve_unit
 from kvtierd.plugins import PluginSet
 
 Unit = TypeVar("Unit", UnitSpec, pb.Unit)
+FLUSH_SECONDS = 30.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -29,7 +32,8 @@ class EngineUnderTest:
     ``restart`` restarts it and waits until it is ready (``None`` for an unmanaged engine). ``holds_pool``: its
     processes hold pool memory. ``l3_optional``: its settings ask for no pool. ``detached``: who detached L3, if
     anybody. ``probe_key``: its guard takes probes with this key in the field ``probe_field``, so nothing is emptied.
-    ``proof_tokens``: the prompt tokens in its counters that kvtierd's proofs have sent.
+    ``proof_tokens``: the prompt tokens in its counters that kvtierd's proofs have sent. ``flush_by_daemon`` has the
+    daemon do ``send_flush``: only it can read a drawn key, and knows how an engine was started before an upgrade.
     """
 
     spec: UnitSpec
@@ -45,6 +49,7 @@ class EngineUnderTest:
     probe_key: str = dataclasses.field(default="", repr=False)
     probe_field: str = ""
     proof_tokens: int = 0
+    flush_by_daemon: Callable[[], str] | None = None
 
     async def send_request(
         self, call: HttpCall, *, timeout_seconds: float, rank: RankAddress | None = None
@@ -56,6 +61,24 @@ class EngineUnderTest:
         if self.bearer_file is not None and call.bearer_file is None:
             call = call.model_copy(update={"bearer_file": self.bearer_file})
         return await call_engine(self.spec, call, timeout_seconds=timeout_seconds, rank=rank)
+
+    async def send_flush(self) -> str:
+        """Sends the requests that empty L1 and L2, and returns ""; or returns why the engine has none.
+
+        Raises ``KvtierError`` if a request fails.
+        """
+        if self.flush_by_daemon is not None:
+            return await asyncio.to_thread(self.flush_by_daemon)
+        if self.flush is None:
+            return self.no_flush or "it has no request for that"
+        try:
+            for call in self.flush:
+                await self.send_request(call, timeout_seconds=FLUSH_SECONDS)
+        except EngineRefusedError as error:
+            if error.status != http.HTTPStatus.NOT_FOUND:
+                raise
+            return error.message
+        return ""
 
 
 def miss_memory_seconds(driver: EngineDriver, argv: Sequence[str]) -> float:
@@ -151,6 +174,7 @@ def describe_unmanaged_engine(
         config_store_url="",
         pool_placement="",
         work_dir="/",
+        allows_patches=False,  # so the driver counts on nothing that it would have given the server
         inventory=Inventory(hostname="", memory_total_bytes=0, memory_available_bytes=0),
     )
     flush = None

@@ -506,25 +506,21 @@ class _Verification:
             return True
         if self._options.yields_to_clients:
             await self._check_flush_allowed(await self._asker.scrape(), self._asker.sent_tokens)
-        if subject.flush is None:
-            pushed_out = await self._evict_l1_with_fillers()
-            if pushed_out:
-                return True
-            self._record_fault(
-                VerifyFault(
-                    "no-flush",
-                    f"L1 and L2 cannot be emptied without L3: {subject.no_flush}",
-                    "--restart is no substitute here: the pool's memory is in the engine's processes"
-                    if subject.holds_pool
-                    else "or use --restart, which empties them by restarting the engine (--env NAME=VALUE tells what"
-                    " a server given by --url was started with)",
-                )
-            )
-            return False
         self._say("emptying L1 and L2, not L3")
-        for call in subject.flush:
-            await subject.send_request(call, timeout_seconds=30.0)
-        return True
+        why_not_flushed = await subject.send_flush()
+        if not why_not_flushed or await self._evict_l1_with_fillers():
+            return True
+        self._record_fault(
+            VerifyFault(
+                "no-flush",
+                f"L1 and L2 cannot be emptied without L3: {why_not_flushed}",
+                "--restart is no substitute here: the pool's memory is in the engine's processes"
+                if subject.holds_pool
+                else "or use --restart, which empties them by restarting the engine (--env NAME=VALUE tells what"
+                " a server given by --url was started with)",
+            )
+        )
+        return False
 
     async def _evict_l1_with_fillers(self) -> bool:
         """Fills the main rank's L1 with other prompts, for an engine without a flush, and returns whether that was done.
