@@ -26,9 +26,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import psutil
+from kvtierd_vllm.api_access import without_middleware
 from kvtierd_vllm.patch_plan import PLUGIN_NAME
 from kvtierd_vllm.pool_guard.report import REPORT_NAME
 
+from kvtierd.base.secrets.files import read_secret
 from kvtierd.emulator.memory import cleanup
 from kvtierd.errors import DaemonUnreachableError
 from kvtierd.plan.model import NodePlan, UnitSpec
@@ -52,9 +54,10 @@ class Answer(NamedTuple):
 
 @dataclasses.dataclass(frozen=True)
 class Server(abc.ABC):
-    """An engine's HTTP API."""
+    """An engine's HTTP API. ``flush_key_file`` has the key that empties its caches, if it asks for one."""
 
     port: int
+    flush_key_file: str | None = None
 
     @abc.abstractmethod
     def ask(self, prompt: Sequence[int], new_tokens: int = 1) -> Answer:
@@ -64,12 +67,15 @@ class Server(abc.ABC):
     def forget(self) -> None:
         """Leaves the pool as the only place where the engine finds blocks."""
 
-    def _post(self, path: str, body: Any = None) -> tuple[float, bytes]:
+    def _post(self, path: str, body: Any = None, key_file: str | None = None) -> tuple[float, bytes]:
         text = json.dumps(body)
+        headers = {"Content-Type": "application/json"}
+        if key_file is not None:
+            headers["Authorization"] = f"Bearer {read_secret(key_file)}"
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=REQUEST_SECONDS)
         with contextlib.closing(connection):
             started = time.perf_counter()
-            connection.request("POST", path, text, {"Content-Type": "application/json"})
+            connection.request("POST", path, text, headers)
             response = connection.getresponse()
             content = response.read()
             seconds = time.perf_counter() - started
@@ -97,7 +103,7 @@ class Sglang(Server):
         return Answer(seconds, details.get("storage") or 0)
 
     def forget(self) -> None:
-        self._post("/flush_cache?timeout=60")
+        self._post("/flush_cache?timeout=60", key_file=self.flush_key_file)
 
 
 class Side(abc.ABC):
@@ -127,10 +133,11 @@ class Side(abc.ABC):
 
 class UnderKvtierd(Side):
     def __init__(self, node: RealNode, api: type[Server]) -> None:
-        self.node, self.server = node, api(node.engine_port)
+        self.node = node
         _wait_until(self._main_pid, "the engine's first process")
         plan = NodePlan.model_validate_json(node.client.get_plan(all_fields=True).plan_json)
         (self.unit,) = (unit for unit in plan.units if unit.kind == "engine")
+        self.server = api(node.engine_port, _find_flush_key_file(self.unit))
         self._pid = 0
 
     def prepare_kill(self) -> None:
@@ -172,7 +179,7 @@ class ByHand(Side):
     def __init__(self, directory: Path, planned: UnitSpec, api: type[Server], *, metrics: bool) -> None:
         self._directory = directory
         port, meta_port, self._store_port, metrics_port = free_ports(4)
-        self.server = api(port)
+        self.server = api(port, _find_flush_key_file(planned))
         meta_url, store_url = (f"tcp://127.0.0.1:{number}" for number in (meta_port, self._store_port))
         (directory / "mmc-meta.conf").write_text(
             f"ock.mmc.meta_service_url = {meta_url}\n"
@@ -189,7 +196,9 @@ class ByHand(Side):
         )
         self._env = {**_env_without_guard(planned), "HOME": str(directory)}
         self._env["MMC_META_CONFIG_PATH"] = str(directory / "mmc-meta.conf")
-        command = planned.argv[planned.argv.index("--") + 1 :]  # behind the emulation's launcher
+        command = without_middleware(
+            planned.argv[planned.argv.index("--") + 1 :]
+        )  # behind the emulation's launcher
         self._argv = [word for word in command if metrics or word not in _OBSERVING_FLAGS]
         if planned.kv_keys and planned.kv_keys.link:  # by hand, keys do not name the weights
             self._argv = [word.replace(*planned.kv_keys.link) for word in self._argv]
@@ -288,6 +297,11 @@ def _make_node(engine: SettingsData, *, patch_engines: bool) -> RealNode:
         "engine": {"ref": None, "bench": engine},
     }
     return RealNode(settings, ready_seconds=START_SECONDS, wait=False)
+
+
+def _find_flush_key_file(planned: UnitSpec) -> str | None:
+    flushes = planned.talk.flush.values() if planned.talk else ()
+    return next((call.bearer_file for calls in flushes for call in calls), None)
 
 
 def _find_guards(planned: UnitSpec) -> set[str]:

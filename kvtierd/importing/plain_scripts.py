@@ -12,7 +12,7 @@ from kvtierd.plain.identity import remove_fixed_identity
 from kvtierd.plain.scripts import ORIGIN_PREFIX
 from kvtierd.plan.model import POOL_ARGS_VARIABLE
 
-_PATCH_DIRECTORY: Final = re.compile(r"/.*/engines/[^/]+/patches")
+_PATCH_DIRECTORY: Final = re.compile(r"/.*/engines/[^/]+/patches(/[^/]+)?")
 
 
 def find_script_directory(text: str) -> str:

@@ -113,9 +113,8 @@ def format_readme(
 
 def list_notes(commands: Sequence[PlainCommand], node: PlainNode) -> Iterator[str]:
     """Yields the README's notes on what is peculiar to these scripts."""
-    yield from (
-        f"{note.message}." for note in node.plan.notes if note.code in {KEYS_MAY_CLASH, "engine.unpatched"}
-    )
+    codes = {KEYS_MAY_CLASH, "engine.unpatched", "engine.key-partial"}
+    yield from (f"{note.message}." for note in node.plan.notes if note.code in codes)
     if node.plan.emulated:
         yield "EMULATED: the scripts load a stand-in for the Ascend driver from kvtierd's cache directory."
     if any(command.container for command in commands):
@@ -152,6 +151,9 @@ def _list_script_notes(command: PlainCommand, node: PlainNode) -> Iterator[str]:
     for path in list_optional_mounts(unit):
         if path in (node.absent_paths or ()) and any(path in word for word in command.argv):
             yield f"does not mount {path}, which this host lacks."
+    flush_calls = (call for calls in unit.talk.flush.values() for call in calls) if unit.talk else ()
+    for path in sorted({call.bearer_file for call in flush_calls} & set(unit.files), key=str):
+        yield f"empties its caches only for a request with the key at the end of {path}."
     option_file = unit.kv_keys.option_file if unit.kv_keys else ""
     if option_file:
         yield f"reads {option_file}, which is not copied."

@@ -224,6 +224,8 @@ class EngineLaunch(Record):
         argv: The command line, for execve: no shell reads it again. It is public (ps, status), so it holds no secret.
         env: The complete environment; nothing is inherited. It is public too. Omit ``NOTIFY_SOCKET`` and ``WATCHDOG_*``.
         files: Files to write before the start. Secrets belong here, with mode ``0600``.
+        unprinted_secrets: The paths of those ``files`` whose drawn secret the engine never prints. Any other is masked in
+            its output, which is not possible under systemd.
         extra_ports: Its TCP ports besides ``port``, by purpose. kvtierd refuses collisions between the engines of a host.
         rank_ports: If each data-parallel rank has an HTTP server of its own: their ports by rank, beginning with ``port``.
             kvtierd claims them, lists them in the gateway, and gives ``observe`` their metrics as one text.
@@ -270,6 +272,7 @@ class EngineLaunch(Record):
     cost_of_model_name: str = ""
     rank_ports: dict[int, int] = Field(default_factory=dict)
     rank_of: str = ""
+    unprinted_secrets: tuple[str, ...] = ()
 
 
 class EmbeddingApi(Record):

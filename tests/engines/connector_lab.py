@@ -29,6 +29,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, ClassVar
 
+from kvtierd.base.secrets.files import read_secret
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.workload.demo import free_ports, readiness_obstacle
@@ -173,9 +174,8 @@ class EngineClient:
         )
 
     def empty_own_tiers(self) -> None:
-        """The lab's vLLM has none, unless its settings turn the prefix cache on."""
-        if self.connector == "sglang":
-            self.request("POST", "/flush_cache?timeout=10")
+        """The lab's vLLM has none, unless its settings turn the prefix cache on. SGLang needs an ``Engine``."""
+        assert self.connector != "sglang"
 
 
 class Engine(EngineClient):
@@ -190,6 +190,19 @@ class Engine(EngineClient):
         self.ranks = wanted.ranks
         self.hooks = node.directory / "hooks" / wanted.name  # see in_engine/lab_hooks.py
         self.hooks.mkdir(parents=True)
+
+    def empty_own_tiers(self) -> None:
+        if self.connector == "sglang":
+            key_file = self._flush_key_file
+            headers = {"Authorization": f"Bearer {read_secret(key_file)}"} if key_file else {}
+            self.request("POST", "/flush_cache?timeout=10", headers=headers)
+
+    @functools.cached_property
+    def _flush_key_file(self) -> str | None:
+        """From the stored plan, since some tests flush while no daemon runs."""
+        state = Path(self.node.read_settings()["paths"]["state"])
+        plan = NodePlan.from_stored(json.loads((state / "plan.json").read_text()))
+        return plan.unit(f"kvtier-engine-{self.name}").talk.flush["L1+L2"][0].bearer_file
 
     @contextlib.contextmanager
     def hold_next_lookup(self) -> Iterator[None]:

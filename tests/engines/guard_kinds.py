@@ -22,6 +22,7 @@ COMMON = {
         "max-num-batched-tokens": 256,
         "num-gpu-blocks-override": 30,
     },
+    # The controls have no code of kvtierd, so only vLLM's developer mode can empty their L1.
     "env": {"VLLM_SERVER_DEV_MODE": "1", "LAB_FORGET_MISSES": "1"},
 }
 # A kind's name is made of these words. Without any, the engine has the driver's defaults.

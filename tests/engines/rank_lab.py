@@ -18,7 +18,7 @@ from tests.support.nodes import SettingsData, merge
 
 MODEL_NAME = "tiny"
 _NAMED = {"args": {"served-model-name": MODEL_NAME}}
-_VLLM = merge(_NAMED, {"args": {"enable-prefix-caching": True}, "env": {"VLLM_SERVER_DEV_MODE": "1"}})
+_VLLM = merge(_NAMED, {"args": {"enable-prefix-caching": True}})
 
 
 def want_engine(name: str, connector: str, data_ranks: int, settings: SettingsData | None = None) -> Wanted:

@@ -52,7 +52,6 @@ def lab() -> Iterator[ConnectorLab]:
     probes = {"idle_probe": "2s"}
     with_l1 = {
         "args": {"enable-prefix-caching": True, "num-gpu-blocks-override": RANK_TOKENS // BLOCK_TOKENS},
-        "env": {"VLLM_SERVER_DEV_MODE": "1"},
     }
     wanted = [
         Wanted("vllm", "async", data_ranks=2, settings=probes | with_l1),

@@ -33,6 +33,7 @@ pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
 WITHOUT_POOL = "serves without the pool"
 CHANGEABLE_WEIGHTS = {
     "args": {"enable-lora": True},
+    # The developer mode has the route that reloads weights.
     "env": {"VLLM_ALLOW_RUNTIME_LORA_UPDATING": "1", "VLLM_SERVER_DEV_MODE": "1"},
 }
 BESIDE_IDLE = {"args": {"kv-transfer": IDLE_CONNECTOR}}

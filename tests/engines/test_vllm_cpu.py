@@ -23,6 +23,7 @@ from typing import Any
 import psutil
 import pytest
 
+from kvtierd.plan.model import NodePlan
 from kvtierd.workload.demo import ENGINE
 from tests.engines.vllm_cpu_client import (
     ARGS,
@@ -69,7 +70,9 @@ def node() -> Iterator[RealNode]:
 
 @pytest.fixture(scope="module")
 def engine(node: RealNode) -> Client:
-    return Client(node.engine_port)
+    plan = NodePlan.model_validate_json(node.client.get_plan(all_fields=True).plan_json)
+    (flush,) = plan.unit(f"kvtier-engine-{ENGINE}").talk.flush["L1"]
+    return Client(node.engine_port, flush.bearer_file)
 
 
 def said(node: RealNode) -> str:
@@ -127,7 +130,7 @@ def dataset(directory: Path, name: str, *, documents: int, repeat: int, seed: in
     return made
 
 
-def test_the_verdict_agrees_with_the_client(node: RealNode) -> None:
+def test_the_verdict_agrees_with_the_client(node: RealNode, engine: Client) -> None:
     """It runs first: the verdict counts all requests since the engine's start."""
 
     def post(path: str, body: object) -> float:
@@ -142,7 +145,7 @@ def test_the_verdict_agrees_with_the_client(node: RealNode) -> None:
         prompt = random.Random(seed).choices(range(100, 10_000), k=BLOCK + 8)
         seconds = post("/v1/completions", {"model": MODEL, "prompt": prompt, "max_tokens": 1})
         time.sleep(1.2)  # for the save, and a scrape of its own
-        post("/reset_prefix_cache", {})
+        engine.flush_local()
         return seconds
 
     savings = []

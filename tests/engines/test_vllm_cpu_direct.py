@@ -13,6 +13,7 @@ import pytest
 
 from kvtierd.base.liveness import is_running
 from kvtierd.emulator.build import ensure_driver
+from kvtierd.node.host_setup import sync_files
 from kvtierd.plan.engine import EngineContext
 from kvtierd.plan.inventory import Inventory
 from kvtierd.workload.demo import free_ports
@@ -55,8 +56,9 @@ class Bare:
             )
         )  # fmt: skip
         assert launch.refusals == ()
+        sync_files(launch.files)
         self.unit: Unit = tier.spawn("vllm", list(launch.argv), HUB | launch.env)
-        self.client = Client(self.port)
+        self.client = Client(self.port, *launch.unprinted_secrets)
 
     def wait(self) -> Client:
         def ready() -> bool:

@@ -15,6 +15,7 @@ from typing import Any
 from kvtierd_vllm.cpu import VllmCpuDriver
 
 import kvtierd
+from kvtierd.base.secrets.files import read_secret
 from tests.engines.connector_lab import IN_ENGINE
 from tests.support.environments import VLLM_CACHE
 from tests.support.waiting import PATIENCE_SECONDS, wait_until
@@ -61,10 +62,11 @@ class Answer:
 
 
 class Client:
-    """Asks an engine over HTTP."""
+    """Asks an engine over HTTP. ``flush_key_file`` has the key that empties its cache."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, flush_key_file: str) -> None:
         self.port = port
+        self._flush_key_file = flush_key_file
 
     @functools.cached_property
     def text(self) -> list[int]:
@@ -77,7 +79,10 @@ class Client:
     def _request(self, method: str, path: str, body: Any = None) -> http.client.HTTPResponse:
         connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=120)
         text = None if body is None else json.dumps(body)
-        connection.request(method, path, text, {"Content-Type": "application/json"})
+        headers = {"Content-Type": "application/json"}
+        if path.startswith("/reset_prefix_cache"):
+            headers["Authorization"] = f"Bearer {read_secret(self._flush_key_file)}"
+        connection.request(method, path, text, headers)
         response = connection.getresponse()
         assert response.status == 200, (path, response.status, response.read()[:300])
         return response

@@ -71,7 +71,7 @@ port = {8113 + device}
 """
 
 
-SETTINGS = POOL + META + engine(more='env = { VLLM_SERVER_DEV_MODE = "1" }')
+SETTINGS = POOL + META + engine()
 
 
 @functools.cache

@@ -12,6 +12,7 @@ from tests.support.releases import BEFORE_0_3, BEFORE_0_4, RELEASES
 
 ENGINE, METASERVICE = "kvtier-engine-qwen3", "kvtier-meta-main"
 # The first release neither mounts the model nor takes the engine's interpreter from [meta].
+# An engine that a release has started can be flushed only in developer mode, which their quick starts turn on.
 SETTINGS = (POOL + META) + engine(
     more=f'python = "{PYTHON}"\nmounts = ["{MODEL}:{MODEL}:ro"]\nenv = {{ VLLM_SERVER_DEV_MODE = "1" }}'
 )

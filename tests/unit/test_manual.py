@@ -150,7 +150,7 @@ def test_the_quick_start_plans_on_a2(host, tmp_path):
     inventory = ROOT / f"tests/fixtures/inventory/{host}.json"
     done = CliRunner().invoke(app, ["plan", "--settings", str(settings), "--inventory", str(inventory)])
     assert done.exit_code == 0, done.output
-    for word in ("vllm-memcache", "/dev/davinci0", "AscendStoreConnector", "VLLM_SERVER_DEV_MODE"):
+    for word in ("vllm-memcache", "/dev/davinci0", "AscendStoreConnector", "kvtierd_api_guard"):
         assert word in done.output
 
 

@@ -227,7 +227,7 @@ def _diagnose_failed_restore(tokens: TierTokens, wanted: int, context: RestoreCo
         return VerifyFault(
             "pool-in-engine",
             f"{shortfall}: the pool's memory is in the engine's processes, and the blocks there were lost with the restart",
-            'verify without --restart (vllm-ascend needs VLLM_SERVER_DEV_MODE = "1" under [engine.env] for that)',
+            "verify without --restart",
         )
     if context.is_decode and not tokens.l3:
         return VerifyFault(

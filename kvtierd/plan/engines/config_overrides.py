@@ -19,6 +19,7 @@ from kvtierd.settings import EngineSettings
 
 SERVED_NAME: Final = "served-model-name"
 _MODEL_OPTIONS: Final = ("model", "model-path")
+_ADDING_OPTIONS: Final = ("middleware",)  # the engine takes the file's value and the command line's
 # Options that have a key of their own in [[engine]].
 _SETTING_BY_OPTION: Final = {
     **dict.fromkeys(_MODEL_OPTIONS, "model"),
@@ -105,7 +106,7 @@ def _config_file_problems(
         if name not in planned:
             if name in _ONLY_FROM_SETTINGS and value is not False:
                 yield f"kvtierd plans as if {name} were not in it; write {setting} in [[engine]] instead"
-        elif not isinstance(value, bool) and _value_as_words(value) != planned[name]:
+        elif _is_overridden(name, value, planned[name]):
             yield (
                 f"its {name} ({_format_option_value(name, _value_as_words(value))}) is overridden, and the engine gets"
                 f" {_format_option_value(name, planned[name])}; write the right value as {setting} in [[engine]],"
@@ -115,6 +116,11 @@ def _config_file_problems(
         yield "the engine cannot become ready unless kvtierd has its api-key too; write api_key_file in [[engine]]"
     if len(context.addresses) > 1 and served_names_in(args_in_effect(context, argv)):
         yield f"other nodes do not see its {SERVED_NAME}; write args.{SERVED_NAME} in [[engine]] instead"
+
+
+def _is_overridden(name: str, value: Any, planned: list[str]) -> bool:
+    """Returns whether these words of the command line take the place of another value in the file."""
+    return name not in _ADDING_OPTIONS and not isinstance(value, bool) and _value_as_words(value) != planned
 
 
 def _command_line_options(context: EngineContext, argv: Sequence[str]) -> dict[str, list[str]]:

@@ -361,7 +361,7 @@ def engine_unit(
         devices=engine.devices,
         # MemCache's file must come first: pool_wait.without_pool skips it by its position.
         files=tuple(filter(None, (planned.context.local_conf_path, *(f.path for f in files)))),
-        secret_files=tuple(f.path for f in files if f.secret),
+        secret_files=tuple(f.path for f in files if f.secret and f.path not in launch.unprinted_secrets),
         after=after,
         ports=(*planned.http_ports.values(), *launch.extra_ports.values()),
         namespace=toolchain.namespace,

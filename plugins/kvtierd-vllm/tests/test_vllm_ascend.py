@@ -480,16 +480,13 @@ def test_memcache_s_libraries_come_first_and_the_operator_s_last() -> None:
 # -- flush
 
 
-def test_flushing_needs_the_developer_endpoints_and_never_claims_l3() -> None:
-    with pytest.raises(ValueError, match="VLLM_SERVER_DEV_MODE"):
-        DRIVER.flush(context(), frozenset({"L1"}))
-    on = context(env={"VLLM_SERVER_DEV_MODE": "1"})
-    assert [c.path for c in DRIVER.flush(on, frozenset({"L1"}))] == ["/reset_prefix_cache"]
-    assert DRIVER.flush(on, frozenset()) == ()
+def test_flushing_never_claims_l3() -> None:
+    assert [c.path for c in DRIVER.flush(context(), frozenset({"L1"}))] == ["/reset_prefix_cache"]
+    assert DRIVER.flush(context(), frozenset()) == ()
     with pytest.raises(ValueError, match="purge"):
-        DRIVER.flush(on, frozenset({"L1", "L3"}))
+        DRIVER.flush(context(), frozenset({"L1", "L3"}))
     with pytest.raises(ValueError, match="L2"):
-        DRIVER.flush(on, frozenset({"L2"}))
+        DRIVER.flush(context(), frozenset({"L2"}))
 
 
 def test_vllm_waits_for_a_slow_start_as_long_as_kvtierd() -> None:

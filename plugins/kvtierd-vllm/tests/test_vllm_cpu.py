@@ -52,7 +52,6 @@ def test_the_launch() -> None:
             "MMC_LOCAL_CONFIG_PATH": "/var/lib/kvtierd/conf/mmc-local.conf",
             "PYTHONHASHSEED": "0",
             "VLLM_CPU_KVCACHE_SPACE": "1",
-            "VLLM_SERVER_DEV_MODE": "1",
             "HF_HUB_OFFLINE": "1",
             "VLLM_NO_USAGE_STATS": "1",
             "DO_NOT_TRACK": "1",
@@ -135,7 +134,7 @@ def importable(path: str) -> bool:
 
 
 def test_the_engine_finds_the_connector_in_a_source_tree() -> None:
-    made = DRIVER.launch(cpu_context())
+    made = DRIVER.launch(cpu_context(allows_patches=False))
     assert made.files == ()
     assert made.env["PYTHONPATH"] == str(Path(kvtierd_vllm.__file__).parents[1])
     assert importable(made.env["PYTHONPATH"])
@@ -149,7 +148,7 @@ def test_the_engine_finds_the_connector_of_an_installed_kvtierd_and_not_its_libr
     (site / "kvtierd_vllm").symlink_to(Path(kvtierd_vllm.__file__).parent)
     (site / "pydantic").mkdir()
     monkeypatch.setattr(cpu, "_PACKAGE_DIRECTORY", site / "kvtierd_vllm")
-    made = DRIVER.launch(cpu_context(work_dir=str(tmp_path / "work")))
+    made = DRIVER.launch(cpu_context(work_dir=str(tmp_path / "work"), allows_patches=False))
     (file,) = made.files
     path = Path(file.path)
     path.parent.mkdir(parents=True)
@@ -164,8 +163,6 @@ def test_flush() -> None:
     assert [(c.method, c.path) for c in both] == [("POST", "/reset_prefix_cache?reset_external=true")]
     with pytest.raises(ValueError, match="only together with L1"):
         DRIVER.flush(cpu_context(), frozenset({"L3"}))
-    with pytest.raises(ValueError, match="off"):
-        DRIVER.flush(cpu_context(env={"VLLM_SERVER_DEV_MODE": "0"}), frozenset({"L1"}))
 
 
 # -- answers

@@ -70,7 +70,7 @@ def test_a_named_connector_also_runs_without_the_pool():
     made = launch(
         role="decode", args=TP | {"l3": "off", "kv-transfer": {"kv_connector": "Own", "engine_id": "7"}}
     )
-    transfer = json.loads(made.argv[-1])
+    transfer = json.loads(made.argv[made.argv.index("--kv-transfer-config") + 1])
     assert (transfer["kv_connector"], transfer["engine_id"], made.clients, refused(made)) == (
         "Own",
         "7",

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 from kvtierd_vllm import patch_plan
+from kvtierd_vllm.api_access import without_middleware
 from kvtierd_vllm.ascend import VllmAscendDriver
 from vllm_contexts import TWO_NODES, context, noted
 from vllm_plans import planned, settings_of
@@ -34,7 +35,7 @@ def test_every_part_with_the_pool_gets_it(changes):
 
     (guard,) = made.patches
     assert (guard.marker_name, guard.guards_pool) == ("pool-guard.json", True)
-    assert made.env["PYTHONPATH"] == context().patch_directory
+    assert context().patch_directory in made.env["PYTHONPATH"].split(":")
     assert f"{context().patch_directory}/kvtierd_pool_guard/__init__.py" in {file.path for file in made.files}
 
 
@@ -49,8 +50,9 @@ def test_every_part_with_the_pool_gets_it(changes):
 def test_others_get_nothing_of_it(changes, notes):
     made = launch(env={"VLLM_PLUGINS": "ascend"}, **changes)
 
-    assert (made.patches, made.files, noted(made)) == ((), (), notes)
-    assert (made.env.get("PYTHONPATH"), made.env["VLLM_PLUGINS"]) == (None, "ascend")
+    assert (made.patches, noted(made), made.env["VLLM_PLUGINS"]) == ((), notes, "ascend")
+    assert not [file for file in made.files if patch_plan.PLUGIN_NAME in file.path]
+    assert context().patch_directory not in made.env.get("PYTHONPATH", "").split(":")
 
 
 def test_a_part_with_only_api_servers_has_none_to_miss():
@@ -63,7 +65,7 @@ def test_a_part_with_only_api_servers_has_none_to_miss():
 def test_it_changes_neither_the_planned_command_nor_the_keys():
     guarded, plain = launch(), launch(allows_patches=False)
 
-    assert (guarded.argv, guarded.kv_inputs) == (plain.argv, plain.kv_inputs)
+    assert (without_middleware(guarded.argv), guarded.kv_inputs) == (plain.argv, plain.kv_inputs)
     assert noted(guarded) == []
 
 

@@ -6,6 +6,7 @@ import json
 from typing import Any
 
 import pytest
+from kvtierd_vllm.api_access import without_middleware
 from kvtierd_vllm.ascend import VllmAscendDriver
 from vllm_plans import CURRENT, PLANS, cases, golden, planned, prefill_and_decode, settings_of, several
 
@@ -107,7 +108,7 @@ def test_the_guide_s_single_host() -> None:
         "-m",
         "vllm.entrypoints.openai.api_server",
     )
-    assert options(unit.argv) == SINGLE_HOST | {"--host": "127.0.0.1"}
+    assert options(without_middleware(unit.argv)) == SINGLE_HOST | {"--host": "127.0.0.1"}
     assert unit.env.items() >= SINGLE_HOST_ENV.items()
     assert unit.env["MMC_LOCAL_CONFIG_PATH"] in {f.path for f in CASES["vllm-ascend-0.13-single-host"].files}
     libraries = unit.env["LD_LIBRARY_PATH"].split(":")
@@ -124,7 +125,7 @@ def test_the_guide_s_two_hosts(part: str, expected: dict[str, Any], own: str) ->
     assert unit.argv[0].endswith("/bin/vllm")
     assert unit.argv[1] == "serve"
     assert unit.kv_keys.link == (unit.argv[2], "/weights/DeepSeek-V3.1-w8a8-mtp-QuaRot")
-    assert options(unit.argv) == expected
+    assert options(without_middleware(unit.argv)) == expected
     assert unit.env.items() >= (TWO_HOSTS_ENV | {"HCCL_IF_IP": own}).items()
 
 

@@ -41,8 +41,8 @@ def test_prefill_and_decode_keep_their_transfer_connector(role, kv_role):
     sides = {side: {"dp_size": 1, "tp_size": 2} for side in ("prefill", "decode")}
     on = unit(role=role, version="0.23.0", args=ARGS | {"kv-transfer": sides})
     off = without_pool(on, DRIVER)
-    assert off.argv[:-1] == on.argv[:-1]
-    assert json.loads(off.argv[-1]) == {
+    (changed,) = (word for word, before in zip(off.argv, on.argv, strict=True) if word != before)
+    assert json.loads(changed) == {
         "kv_connector": "MooncakeConnectorV1",
         "kv_role": kv_role,
         "kv_port": "28000",

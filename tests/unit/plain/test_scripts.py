@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from kvtierd.base.secrets.files import read_secret
 from kvtierd.cli import main
 from kvtierd.command_lines.docker import parse_mount, read_docker_line
 from kvtierd.command_lines.imported import EngineCommand
@@ -132,7 +133,9 @@ def test_the_scripts_name_nothing_of_kvtierd(lab, name, inventory, scripts):
     assert {"conf/mmc-meta.conf", "conf/mmc-local.conf"} <= set(files)
     for file in files:
         if file.endswith((".sh", ".conf")):
-            assert "kvtier" not in re.sub(r"(?m)^#.*", "", lab.read(file)).replace(str(lab.root), "")
+            # The API guard is a file of the directory.
+            code = re.sub(r"(?m)^#.*|kvtierd_api_guard", "", lab.read(file))
+            assert "kvtier" not in code.replace(str(lab.root), "")
         if file.endswith(".sh"):
             subprocess.run(["bash", "-n", lab.directory / file], check=True)
             assert f"./{file}" in lab.read("README.md")
@@ -158,7 +161,8 @@ def test_every_value_arrives_unchanged_in_a_container(lab):
     command = [lab.root / "bin/python3" if word.endswith("/python3") else word for word in container.command]
     argv, variables = record(command, PYTHONPATH="/of/the/image")
     assert ("--chat-template", AWKWARD) in itertools.pairwise(argv)
-    assert variables["PYTHONPATH"] == f"{lab.directory}/engines/qwen3/patches:{path}:/of/the/image"
+    patches = lab.directory / "engines/qwen3/patches"
+    assert variables["PYTHONPATH"] == f"{patches}/api-guard:{patches}:{path}:/of/the/image"
 
 
 @pytest.mark.parametrize("runner", ["host", "docker"])
@@ -177,6 +181,28 @@ def test_only_the_guard_brings_the_pool_and_it_can_report(lab, runner):
     assert f"{work}/patches" in " ".join((*argv, *variables.values()))
     assert (work / "patches/kvtierd_pool_guard/report.py").is_file()
     assert not (work / "pool-guard.json").exists()
+
+
+@pytest.mark.parametrize("runner", ["host", "docker"])
+def test_the_api_guard_comes_along_and_keys_stay_off_the_command_line(lab, runner):
+    where = {**ON_HOST, "python": lab.root / "bin/python3"} if runner == "host" else {}
+    lab.write(single_host(**where, args={"api-key": ["hush-one", "hush-two"], "hf-token": "hush-three"}))
+    argv, variables = lab.run("engine-qwen3")
+    assert ("--middleware", "kvtierd_api_guard.KeyCheck") in itertools.pairwise(argv)
+    assert "hush" not in " ".join(argv) + lab.read("engine-qwen3.sh") + lab.read("README.md")
+    assert (variables["VLLM_API_KEY"], variables["HF_TOKEN"]) == ("hush-one", "hush-three")
+    guard = lab.directory / "engines/qwen3/patches/api-guard"
+    assert (guard / "kvtierd_api_guard.py").is_file()
+    assert read_secret(str(guard / "reset.key"))
+    assert "reset.key" in lab.read("README.md")
+
+    back = lab.root / "back.toml"
+    lab.kvtierctl(
+        "import", lab.directory / "engine-qwen3.sh", *lab.directory.glob("secrets/*"), "--output", back
+    )
+    (config,) = lab.root.glob("*.yaml")
+    assert json.loads(config.read_text()) == {"api-key": ["hush-one", "hush-two"], "hf-token": "hush-three"}
+    assert not re.search("hush|middleware|api-guard", back.read_text())
 
 
 def test_without_patches_the_pool_is_on_the_command_line(lab):
@@ -295,7 +321,11 @@ def test_what_has_no_plain_form_is_named(lab):
 
 def test_a_node_without_a_pool_gets_only_its_engines(lab):
     settings = example("single-host-a2", {"pool": None, "meta": None})
-    assert lab.write(settings)["files"] == ["engine-qwen3.sh", "README.md"]
+    files = lab.write(settings)["files"]
+    assert [file for file in files if not file.startswith("engines/qwen3/")] == [
+        "engine-qwen3.sh",
+        "README.md",
+    ]
 
 
 @pytest.mark.parametrize(

@@ -14,7 +14,8 @@ def test_only_the_engine_is_planned_and_memcache_is_not_needed(plugin, runner):
     settings = Settings(engine=[engine(plugin=plugin, model="/models/m", devices=[0], **runner)])
     made = plan(settings, host("a2-2cards", memcache=()), load_plugins().drivers)
     assert made.refusals == ()
-    assert [(u.kind, u.uses_pool, u.after, u.files) for u in made.units] == [("engine", False, (), ())]
+    assert [(u.kind, u.uses_pool, u.after) for u in made.units] == [("engine", False, ())]
+    assert all("/engines/e/" in file.path for file in made.files)
     assert (made.meta, made.hugepages.pages) == (None, 0)
 
 

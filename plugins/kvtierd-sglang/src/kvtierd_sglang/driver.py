@@ -44,9 +44,18 @@ from kvtierd_sglang.cards import check_card_flags
 from kvtierd_sglang.command_rules import RULES
 from kvtierd_sglang.flags import BACKEND_FLAG, SglangOptions, read_options, render_flag
 from kvtierd_sglang.importing import import_command
+from kvtierd_sglang.key_patch import KEY_VARIABLE
 from kvtierd_sglang.kv_inputs import kv_inputs
 from kvtierd_sglang.model_support import SINGLE_CACHE_FLAG, judge_model
-from kvtierd_sglang.patch_plan import patch_files, plan_patch
+from kvtierd_sglang.patch_plan import (
+    KEY_PATCH,
+    key_patch_files,
+    may_expose_admin_key,
+    patch_files,
+    plan_patch,
+    why_not_key_patch,
+    with_key_patch_env,
+)
 from kvtierd_sglang.pool_use import why_not_pool
 from kvtierd_sglang.sizing import count_ranks, size_l2
 from kvtierd_sglang.storage import (
@@ -171,7 +180,7 @@ class SglangDriver:
         if patch is not None:
             files += patch_files(context)
             env = merge_env(env, {"PYTHONPATH": context.patch_directory})
-        return EngineLaunch(
+        launch = EngineLaunch(
             argv=tuple(argv),
             env=env,
             files=tuple(files),
@@ -208,6 +217,14 @@ class SglangDriver:
             notes=tuple(remarks.notes),
             refusals=tuple(remarks.refusals),
         )
+        return _with_key_patch(context, launch) if self._gets_key_patch(context, options) else launch
+
+    def _gets_key_patch(self, context: EngineContext, options: SglangOptions) -> bool:
+        """Returns whether the drawn admin key comes through the key patch. With ``l3_switch`` it comes as ``--config``."""
+        serves_http = _node_rank(context, options) == 0
+        has_key_as_config = context.l3_switch and self._decide_tiers(context, options).l3
+        obstacle = why_not_key_patch(context, _with_config_file_flags(context, options))
+        return serves_http and not has_key_as_config and obstacle is None
 
     def _read_options(self, context: EngineContext) -> SglangOptions:
         """Parses the engine's args for its version. Without flags for ranks, derives ``tp-size`` from the devices."""
@@ -405,7 +422,7 @@ class SglangDriver:
         The key goes in a file. SGLang 1.0 also reads it from the environment, but local users can read a service's
         environment.
         """
-        if _may_expose_admin_key(context) and not ipaddress.ip_address(context.host).is_loopback:
+        if may_expose_admin_key(context) and not ipaddress.ip_address(context.host).is_loopback:
             remarks.refuse(
                 "engine.key-exposed",
                 "l3_switch gives SGLang an admin key, which SGLang before 1.0 shows at /server_info to everybody who"
@@ -413,7 +430,7 @@ class SglangDriver:
                 'write host = "127.0.0.1", use SGLang 1.0, or remove l3_switch from this engine',
             )
         elif (
-            _may_expose_admin_key(context)
+            may_expose_admin_key(context)
             and not ipaddress.ip_address(context.gateway_host or "::1").is_loopback
         ):
             remarks.refuse(
@@ -428,7 +445,7 @@ class SglangDriver:
                 "l3_switch gives SGLang a --config file with its admin key, and SGLang reads one such file only",
                 f"write the flags of {options.flags['config']} into args, or remove l3_switch from this engine",
             )
-        if _may_expose_admin_key(context):
+        if may_expose_admin_key(context):
             remarks.note(
                 "engine.key-readable",
                 "every user of this host can read the admin key that l3_switch gives SGLang: before 1.0 SGLang shows it at"
@@ -461,16 +478,18 @@ class SglangDriver:
                 "L3 is attached at the start and stays. l3_switch = true in [[engine]] lets kvtierctl take it off and on"
                 + (
                     ", at a price: it needs SGLang's admin key, which SGLang before 1.0 shows at /server_info"
-                    if _may_expose_admin_key(context)
+                    if may_expose_admin_key(context)
                     else ""
                 ),
             )
-        if context.host not in {"127.0.0.1", "::1"} and not (context.l3_switch and tiers.l3):
+        why_no_key = why_not_key_patch(context, _with_config_file_flags(context, options))
+        has_admin_key = (context.l3_switch and tiers.l3) or _has_operators_admin_key(context)
+        if why_no_key and not has_admin_key and context.host not in {"127.0.0.1", "::1"}:
             remarks.note(
                 "engine.open-admin",
-                f"everybody who reaches {context.host}:{context.port} can empty the engine's caches"
+                f"every client of {context.host}:{context.port} can empty the engine's caches"
                 + (" and the whole pool" if tiers.l3 and self.uses_memcache else "")
-                + ": SGLang's /flush_cache and /hicache/storage-backend/clear ask for no key",
+                + f": it has no admin key, since {why_no_key}",
             )
         if "config" in options.flags and (not context.file_args or "admin-api-key" in context.file_args):
             remarks.note(
@@ -545,8 +564,11 @@ class SglangDriver:
 
         If SGLang has an admin key, it wants that for these requests too.
         """
-        has = self._decide_tiers(context, self._read_options(context))
-        key = admin_key_file(context).path if context.l3_switch and has.l3 else None
+        options = self._read_options(context)
+        has = self._decide_tiers(context, options)
+        takes_patched_key = self._gets_key_patch(context, options) and not _has_operators_admin_key(context)
+        has_drawn_key = takes_patched_key or (context.l3_switch and has.l3)
+        key = admin_key_file(context).path if has_drawn_key else None
         return http_api.flush_calls(tiers, has_l2=has.l2, has_l3=has.l3, bearer_file=key)
 
     def l3_switch(self, context: EngineContext, *, on: bool) -> tuple[HttpCall, ...]:
@@ -565,6 +587,18 @@ class SglangDriver:
         if on:
             return (attach_call(key, self.backend, self._render_storage_json(context, options).text),)
         return (detach_call(key),)
+
+
+def _with_key_patch(context: EngineContext, launch: EngineLaunch) -> EngineLaunch:
+    """Returns the launch with a drawn admin key and the patch that hands it to SGLang."""
+    key = admin_key_file(context)
+    changes = {
+        "env": with_key_patch_env(context, launch.env),
+        "files": (*launch.files, key, *key_patch_files(context)),
+        "patches": (*launch.patches, KEY_PATCH),
+        "unprinted_secrets": (key.path,),
+    }
+    return launch.model_copy(update=changes)
 
 
 def _with_config_file_flags(context: EngineContext, options: SglangOptions) -> SglangOptions:
@@ -590,9 +624,8 @@ def _default_arguments(defaults: Mapping[str, str | bool], options: SglangOption
     ]
 
 
-def _may_expose_admin_key(context: EngineContext) -> bool:
-    """Returns whether this SGLang answers /server_info with its admin key. An unknown version may."""
-    return (version_of(context.version) or (0,)) < (1,)
+def _has_operators_admin_key(context: EngineContext) -> bool:
+    return "admin-api-key" in context.file_args or bool(context.env.get(KEY_VARIABLE))
 
 
 def _node_rank(context: EngineContext, options: SglangOptions) -> int:

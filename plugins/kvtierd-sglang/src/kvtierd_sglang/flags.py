@@ -26,8 +26,8 @@ _ADMIN_KEY_HINT: Final = (
     "a key in a command line is readable by every user of the host; l3_switch = true in [[engine]] gives SGLang an"
     " admin key by a file of mode 0600"
 )
-_API_KEY_HINT: Final = (
-    "a key in a command line is readable by every user of the host; write it into a YAML file of mode 0600 and"
+_CONFIG_FILE_HINT: Final = (
+    "a secret in a command line is readable by every user of the host; write it into a YAML file of mode 0600 and"
     ' name that: config = "/etc/kvtierd/sglang.yaml"'
 )
 MANAGED_FLAGS: Final[Mapping[str, str]] = {
@@ -41,8 +41,9 @@ MANAGED_FLAGS: Final[Mapping[str, str]] = {
     "hicache-size": 'it is per rank; write the host\'s budget instead: l2 = "64GiB" in [[engine]]',
     "hicache-storage-backend": 'leave it out to use the pool; another store needs l3 = "off" beside it',
     "disaggregation-mode": 'write role = "prefill" or role = "decode" in [[engine]]',
-    "api-key": _API_KEY_HINT,
+    "api-key": _CONFIG_FILE_HINT,
     "admin-api-key": _ADMIN_KEY_HINT,
+    "ssl-keyfile-password": _CONFIG_FILE_HINT,
 }
 """Flags that ``args`` may not hold, and what to write instead."""
 
@@ -287,7 +288,7 @@ def _is_abbreviation(name: str, flag: str) -> bool:
 
 
 # Complete SGLang flags that are prefixes of flags set by kvtierd.
-_WHOLE_FLAGS: Final = frozenset({"model", "hicache-storage-backend"})
+_WHOLE_FLAGS: Final = frozenset({"model", "hicache-storage-backend", "ssl-keyfile"})
 
 
 def read_options(

@@ -1,11 +1,21 @@
-"""Decides whether an engine gets ``kvtierd_sglang.rank_patch``, and brings the patch to the engine."""
+"""Decides whether an engine gets the plugins ``rank_patch`` and ``key_patch``, and brings them to the engine."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from importlib import resources
 from typing import Final
 
-from kvtierd.plugin_api import EngineContext, EnginePatch, FileSpec, Remarks, entry_point_files
+from kvtierd.plugin_api import (
+    EngineContext,
+    EnginePatch,
+    FileSpec,
+    Remarks,
+    entry_point_files,
+    merge_env,
+    version_of,
+)
+from kvtierd_sglang import key_patch
 from kvtierd_sglang.flags import DATA_FLAGS, SglangOptions
 from kvtierd_sglang.rank_patch import MARKER_NAME
 
@@ -15,6 +25,15 @@ _HARM: Final = (
 )
 # Read at import: after an upgrade, the file may no longer fit the code that this process has loaded.
 _SOURCE: Final = resources.files("kvtierd_sglang").joinpath("rank_patch.py").read_text(encoding="utf-8")
+_GROUP: Final = "sglang.srt.plugins"
+_ALLOWED_PLUGINS: Final = "SGLANG_PLUGINS"  # unless it is empty, SGLang loads no others
+KEY_PLUGIN_NAME: Final = "kvtierd_key_patch"
+KEY_PATCH: Final = EnginePatch(
+    name="key patch",
+    marker_name=key_patch.MARKER_NAME,
+    harm="every client can empty the engine's caches and the pool, and abort all requests",
+)
+_KEY_SOURCE: Final = resources.files("kvtierd_sglang").joinpath("key_patch.py").read_text(encoding="utf-8")
 
 
 def plan_patch(context: EngineContext, options: SglangOptions, remarks: Remarks) -> EnginePatch | None:
@@ -29,11 +48,45 @@ def plan_patch(context: EngineContext, options: SglangOptions, remarks: Remarks)
     if not context.allows_patches:
         remarks.note("engine.unpatched", f"{_HARM}, since [node] patch_engines is off")
         return None
-    allowed_plugins = context.env.get("SGLANG_PLUGINS") or PLUGIN_NAME
+    allowed_plugins = context.env.get(_ALLOWED_PLUGINS) or PLUGIN_NAME
     if PLUGIN_NAME not in map(str.strip, allowed_plugins.split(",")):
         remarks.note("engine.unpatched", f"{_HARM}; add {PLUGIN_NAME} to its SGLANG_PLUGINS to prevent that")
     return EnginePatch(name="rank patch", marker_name=MARKER_NAME, harm=_HARM)
 
 
 def patch_files(context: EngineContext) -> tuple[FileSpec, ...]:
-    return entry_point_files(context.patch_directory, PLUGIN_NAME, _SOURCE, group="sglang.srt.plugins")
+    return entry_point_files(context.patch_directory, PLUGIN_NAME, _SOURCE, group=_GROUP)
+
+
+def may_expose_admin_key(context: EngineContext) -> bool:
+    """Returns whether this SGLang answers /server_info with its admin key. An unknown version may."""
+    return (version_of(context.version) or (0,)) < (1,)
+
+
+def why_not_key_patch(context: EngineContext, options: SglangOptions) -> str | None:
+    """Returns why the engine cannot get a drawn admin key through the key patch, or ``None``."""
+    if not context.allows_patches:
+        return "[node] patch_engines is off"
+    if may_expose_admin_key(context):
+        return "SGLang before 1.0 would show an admin key to its clients"
+    if "grpc-port" in options.flags or context.env.get("SGLANG_GRPC_PORT"):
+        return "SGLang takes no key with a gRPC port"
+    return None
+
+
+def key_patch_files(context: EngineContext) -> tuple[FileSpec, ...]:
+    return entry_point_files(_key_patch_directory(context), KEY_PLUGIN_NAME, _KEY_SOURCE, group=_GROUP)
+
+
+def with_key_patch_env(context: EngineContext, env: Mapping[str, str]) -> dict[str, str]:
+    """Returns the environment with which SGLang finds the key patch and may load it."""
+    patched = merge_env(env, {"PYTHONPATH": _key_patch_directory(context)})
+    if patched.get(_ALLOWED_PLUGINS):
+        names = [*patched[_ALLOWED_PLUGINS].split(","), KEY_PLUGIN_NAME]
+        patched[_ALLOWED_PLUGINS] = ",".join(dict.fromkeys(names))
+    return patched
+
+
+def _key_patch_directory(context: EngineContext) -> str:
+    # Its own entry of PYTHONPATH: in the one above, SGLang could find the rank patch of an earlier start.
+    return f"{context.patch_directory}/admin-key"

@@ -26,11 +26,11 @@ from kvtierd.plugin_api import (
     resolve_version,
     uses_hcom,
 )
+from kvtierd_sglang.key_patch import KEY_FILE
 
 BACKEND: Final = "npu_memcache"
 BACKEND_PATH: Final = "/hicache/storage-backend"
 META_FILE: Final = "metaservice_config.json"
-KEY_FILE: Final = "admin-key.yaml"  # SGLang requires this extension
 IGNORED_KEY_CODES: Final = frozenset({"unknown-key", "key-too-new", "key-removed"})
 """The problems of a storage option at which SGLang only logs a warning."""
 PREFETCH_THRESHOLD_TOKENS: Final = 1
@@ -145,7 +145,7 @@ def metaservice_file(context: EngineContext) -> tuple[FileSpec | None, tuple[Ref
 
 
 def admin_key_file(context: EngineContext) -> FileSpec:
-    """Returns the file that gives SGLang its admin key by ``--config``, with a placeholder for the key.
+    """Returns the file that gives SGLang its admin key by ``--config`` or the key patch, with a placeholder for it.
 
     A flag would show the key to every local user.
     """

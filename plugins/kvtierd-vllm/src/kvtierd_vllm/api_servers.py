@@ -21,7 +21,7 @@ def default_api_servers(args_by_name: Mapping[str, Any], env: Mapping[str, str])
         has_one_server_per_rank(args_by_name)
         or args_by_name.get(MULTI_PORT_OPTION)
         or args_by_name.get("enable-elastic-ep")
-        or _is_variable_true(env, "VLLM_USE_RUST_FRONTEND")
+        or has_rust_frontend(env)
         or _loads_adapters_at_run_time(env)
     )
     if has_only_one:
@@ -49,6 +49,10 @@ def decide_vllm_serve(args_by_name: Mapping[str, Any], env: Mapping[str, str], r
             f"it runs one API server; for one per data-parallel rank, write {API_SERVERS_OPTION} = {default} in args",
         )
     return wants_several or args_by_name.get(MULTI_PORT_OPTION) is True
+
+
+def has_rust_frontend(env: Mapping[str, str]) -> bool:
+    return _is_variable_true(env, "VLLM_USE_RUST_FRONTEND")
 
 
 def _loads_adapters_at_run_time(env: Mapping[str, str]) -> bool:

@@ -19,6 +19,7 @@ from kvtierd.plugin_api import (
     Tier,
     recorded_profile,
 )
+from kvtierd_vllm.api_access import flush_calls, note_open_routes, with_api_guard, with_secrets_in_env
 from kvtierd_vllm.api_servers import decide_vllm_serve
 from kvtierd_vllm.arguments import options_in_effect, render_args, with_canonical_names
 from kvtierd_vllm.ascend_env import (
@@ -72,9 +73,7 @@ from kvtierd_vllm.rank_servers import (
     with_rank_servers,
 )
 from kvtierd_vllm.serving import (
-    DEV_MODE,
     VllmServer,
-    flush_calls,
     plan_graceful_stop,
     program_beside,
     quiet_access_log_argv,
@@ -141,6 +140,7 @@ class VllmAscendDriver(VllmServer):
         An engine that uses the pool also gets the pool guard, and usually a link in place of its model.
         """
         remarks = Remarks()
+        context = with_secrets_in_env(context, remarks)
         context = with_rank_servers(context, remarks)
         args_by_name = with_canonical_names(context.args)
         form = choose_form(context.version, remarks)
@@ -214,7 +214,9 @@ class VllmAscendDriver(VllmServer):
             ports[KV_PORT_PURPOSE] = kv_port(context, options)
             if options.kv_port:  # the default is another for each engine, and is read back from here
                 ports[KV_PORT_PURPOSE] += count_ports_of_lower_ranks(args_by_name)
-        return EngineLaunch(
+        if not placement.headless:
+            note_open_routes(context, remarks)
+        launch = EngineLaunch(
             argv=argv,
             env=env,
             files=tuple(files),
@@ -242,15 +244,11 @@ class VllmAscendDriver(VllmServer):
             notes=tuple(remarks.notes),
             refusals=tuple(remarks.refusals),
         )
+        return with_api_guard(context, launch)
 
     def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
-        """Returns the request that empties L1. vllm-ascend's connector cannot empty the pool.
-
-        Raises ``ValueError`` for another tier, or if the engine's developer endpoints are off.
-        """
-        if tiers and context.env.get(DEV_MODE) != "1":
-            raise ValueError(f'flushing needs {DEV_MODE} = "1" under [engine.env]')
-        return flush_calls(tiers, can_reset_pool=False)
+        """Returns the request that empties L1. vllm-ascend's connector cannot empty the pool."""
+        return flush_calls(context, tiers, can_reset_pool=False)
 
 
 def _build_argv_prefix(

@@ -23,6 +23,7 @@ from kvtierd.plugin_api import (
     Tier,
     recorded_profile,
 )
+from kvtierd_vllm.api_access import flush_calls, note_open_routes, with_api_guard, with_secrets_in_env
 from kvtierd_vllm.arguments import render_args, with_canonical_names
 from kvtierd_vllm.ascend_env import DEFAULT_HASH_SEED, check_env, complete_env
 from kvtierd_vllm.connector.options import Options
@@ -36,9 +37,7 @@ from kvtierd_vllm.rank_servers import (
     with_rank_servers,
 )
 from kvtierd_vllm.serving import (
-    DEV_MODE,
     VllmServer,
-    flush_calls,
     plan_graceful_stop,
     program_beside,
     quiet_access_log_argv,
@@ -72,6 +71,7 @@ class VllmCpuDriver(VllmServer):
 
     def launch(self, context: EngineContext) -> EngineLaunch:
         remarks = Remarks()
+        context = with_secrets_in_env(context, remarks)
         context = with_rank_servers(context, remarks)
         args_by_name = with_canonical_names(context.args)
         self._check_version(context.version, remarks)
@@ -86,7 +86,6 @@ class VllmCpuDriver(VllmServer):
             "MMC_LOCAL_CONFIG_PATH": context.local_conf_path,
             "PYTHONHASHSEED": DEFAULT_HASH_SEED,
             "VLLM_CPU_KVCACHE_SPACE": "1",  # GiB
-            DEV_MODE: "1",  # /reset_prefix_cache is among the developer endpoints
             **({} if _is_from_hub(context.model) else {"HF_HUB_OFFLINE": "1"}),
             "VLLM_NO_USAGE_STATS": "1",
             "DO_NOT_TRACK": "1",
@@ -96,7 +95,9 @@ class VllmCpuDriver(VllmServer):
         if context.devices:
             remarks.note("engine.devices-unused", "vLLM on a CPU leaves its devices alone")
         stop_argv, stop = plan_graceful_stop(context, remarks, default_seconds=_STOP_SECONDS)
-        return EngineLaunch(
+        if not placement.headless:
+            note_open_routes(context, remarks)
+        launch = EngineLaunch(
             argv=(
                 program_beside(context.python, "vllm"),
                 "serve",
@@ -129,6 +130,7 @@ class VllmCpuDriver(VllmServer):
             notes=tuple(remarks.notes),
             refusals=tuple(remarks.refusals),
         )
+        return with_api_guard(context, launch)
 
     def readiness(self, context: EngineContext) -> Readiness:
         """Returns the /health probe, with a longer deadline for a model that may have to be downloaded."""
@@ -139,13 +141,8 @@ class VllmCpuDriver(VllmServer):
         )
 
     def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
-        """Returns the request that empties L1, or L1 and L3 together; see :func:`kvtierd_vllm.serving.flush_calls`.
-
-        Raises ``ValueError`` if the engine's developer endpoints are off.
-        """
-        if tiers and context.env.get(DEV_MODE, "1") != "1":
-            raise ValueError(f"{DEV_MODE} is off under [engine.env], and flushing needs it")
-        return flush_calls(tiers, can_reset_pool=True)
+        """Returns the request that empties L1, or L1 and L3 together."""
+        return flush_calls(context, tiers, can_reset_pool=True)
 
     def _check_version(self, version: str | None, remarks: Remarks) -> None:
         """Notes an untested version: the connector uses vLLM internals that the profile does not cover."""

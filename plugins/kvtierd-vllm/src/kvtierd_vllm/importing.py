@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
+from itertools import pairwise
 from typing import Any, Final
 
 from kvtierd.plugin_api import (
@@ -16,6 +17,8 @@ from kvtierd.plugin_api import (
     join_config_file,
     read_engine_line,
 )
+from kvtierd_vllm.api_access import read_keys, without_middleware
+from kvtierd_vllm.api_guard import KEYS_VARIABLE
 from kvtierd_vllm.api_servers import default_api_servers
 from kvtierd_vllm.arguments import read_count
 from kvtierd_vllm.hosts import (
@@ -46,6 +49,7 @@ REASONS: Final = {
     ),
     "host": "kvtierd always names it; the engine listens where it did",
     "port": "kvtierd always names it; clients reach the engine where they did",
+    "middleware": "kvtierd's API guard: a key covers every route, and only kvtierd empties L1",
     "shutdown-timeout": "lets running requests finish when the engine is stopped",
     "disable-access-log-for-endpoints": "keeps kvtierd's own polling out of the log",
     "no-disable-hybrid-kv-cache-manager": "this model needs it with the pool",
@@ -56,7 +60,7 @@ REASONS: Final = {
     _TRANSFER: "kvtierd connects the engine to its pool, with a lookup port of its own and a policy for failed loads",
     f"{_TRANSFER}.kv_role": "without a connector between prefill and decode, the engine both loads and saves",
     **dict.fromkeys(
-        (*_SECRETS, *_SECRETS.values()),
+        (*_SECRETS, *_SECRETS.values(), KEYS_VARIABLE),
         "secrets are in a file of mode 0600: every user can read a command line",
     ),
     **dict.fromkeys(("data-parallel-", "node-rank", "master-", "headless"), _OTHER_HOSTS),
@@ -82,10 +86,11 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
     get vLLM's defaults where kvtierd would choose otherwise. Raises ``ValueError`` for a command that cannot be
     understood.
     """
-    line = read_engine_line(command.argv, "", "given")
+    argv = without_middleware(command.argv)
+    line = read_engine_line(argv, "", "given")
     if line is None or line.kind != "vllm":
         return None
-    is_serve = command.argv[-len(line.words) - 1] == "serve"
+    is_serve = argv[-len(line.words) - 1] == "serve"
     line, options, file_secrets, remarks = join_config_file(line, command, profile)
     if len(options.plain) > 1:
         raise ValueError(f"{options.plain[1]!r} is neither the model nor the value of an option")
@@ -128,6 +133,8 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
     for name in (*_SECRETS, *file_secrets):
         if args.pop(name, None) is not None:
             secrets[name] = given[name]
+    if keys := read_keys(command.env):
+        secrets["api-key"] = keys
     if secrets:
         if "config" in args:
             raise ValueError(f"move the secret {next(iter(secrets))} into {args['config']}")
@@ -147,6 +154,8 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         reasons |= _REASONS_WITH_KEPT_STORE
     if command.local_ranks > 1:
         reasons |= _REASONS_OF_JOINED_RANKS
+    if argv != command.argv:  # the guard is no setting, but a difference to a command without it
+        given["middleware"] = [value for option, value in pairwise(command.argv) if option == "--middleware"]
     return ImportedEngine(
         settings=settings | {"args": args | table},
         options={name: values for name, values in given.items() if name not in file_secrets},
@@ -155,7 +164,7 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         uses_pool=line.uses_memcache,
         other_store=store,
         api_key=next(iter(secrets.get("api-key", ())), ""),
-        moved_variables=tuple(_SECRETS.values()),
+        moved_variables=(*_SECRETS.values(), KEYS_VARIABLE),
         secret_files=files,
         reasons=reasons,
         remarks=tuple(remarks),

@@ -19,7 +19,6 @@ from kvtierd.plugin_api import (
     RestartPolicy,
     StartFacts,
     StopPolicy,
-    Tier,
     TierTokens,
 )
 from kvtierd_vllm import lines, start_lines
@@ -31,7 +30,6 @@ from kvtierd_vllm.pool_guard import probes
 from kvtierd_vllm.rank_servers import list_rank_ports, with_rank_servers
 from kvtierd_vllm.records import before_client_text
 
-DEV_MODE: Final = "VLLM_SERVER_DEV_MODE"
 _QUIET_OPTION: Final = "disable-access-log-for-endpoints"
 _SHUTDOWN_OPTION: Final = "shutdown-timeout"
 _EXIT_SECONDS: Final = 5  # for the API server, after the EngineCore has ended
@@ -239,23 +237,6 @@ def ready_timeout_env(context: EngineContext, default_seconds: float) -> dict[st
     """
     readiness = Readiness(deadline_seconds=context.ready_within_seconds or default_seconds)
     return {"VLLM_ENGINE_READY_TIMEOUT_S": str(math.ceil(readiness.longest_seconds))}
-
-
-def flush_calls(tiers: frozenset[Tier], *, can_reset_pool: bool) -> tuple[HttpCall, ...]:
-    """Returns the requests that empty these tiers, for an engine whose developer endpoints are on.
-
-    Raises:
-        ValueError: for L2, and for L3 without L1 or without ``can_reset_pool``.
-    """
-    if "L2" in tiers:
-        raise ValueError("vLLM has no L2")
-    if "L3" not in tiers:
-        return (HttpCall(path="/reset_prefix_cache"),) if tiers else ()
-    if not can_reset_pool:
-        raise ValueError("this engine cannot empty L3; kvtierctl purge empties the pool")
-    if "L1" not in tiers:
-        raise ValueError("vLLM empties L3 only together with L1")
-    return (HttpCall(path="/reset_prefix_cache?reset_external=true"),)
 
 
 def quiet_access_log_argv(context: EngineContext) -> tuple[str, ...]:

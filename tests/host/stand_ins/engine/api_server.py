@@ -7,6 +7,7 @@ import argparse
 import contextlib
 import importlib.metadata
 import importlib.util
+import itertools
 import json
 import os
 import runpy
@@ -45,6 +46,13 @@ def load_pool_guard():
         sys.argv += json.loads(os.environ["KVTIERD_POOL_ARGS"])
 
 
+def find_middleware():
+    """Ends the start as the real one does if a middleware's module is not on PYTHONPATH."""
+    for option, name in itertools.pairwise(sys.argv):
+        if option == "--middleware" and importlib.util.find_spec(name.rpartition(".")[0]) is None:
+            raise ModuleNotFoundError(f"No module named {name!r}")
+
+
 def leave_traces():
     """Where the real one writes: the compiler into the working directory, vLLM and CANN into the home."""
     for directory in (Path("kernel_meta"), Path.home() / ".cache/vllm", Path.home() / "ascend/log"):
@@ -56,6 +64,7 @@ def leave_traces():
 def main(*, with_verb=True):
     load_pool_guard()
     given = parse(with_verb=with_verb)
+    find_middleware()
     time.sleep(float(os.environ.get("STAND_IN_IMPORT_SECONDS", "0")))
     model = getattr(given, "model_tag", None) or given.model
     if model.startswith("/") and not Path(model, "config.json").exists():

@@ -343,6 +343,21 @@ async def test_an_l3_that_is_not_the_pool_is_proved_too():
     assert (proof.fault, proof.l1_only, len(proof.steps)) == (None, False, 4)
 
 
+async def test_an_engine_without_the_flushs_route_gets_other_prompts():
+    engine = Engine("small l1")
+    proof = await run(engine, flush=(HttpCall(path="/absent"),))
+    assert (proof.fault, engine.flushes) == (None, 0)
+
+
+async def test_the_daemon_flushes_its_engine_although_the_caller_cannot_read_the_key():
+    flush = (HttpCall(path="/flush", bearer_file="/absent/key"),)
+    with pytest.raises(UnitError, match="cannot be read"):
+        await run(Engine(), flush=flush)
+    engine = Engine()
+    proof = await run(engine, flush=flush, traits={"flush_by_daemon": lambda: engine.flush() or ""})
+    assert (proof.fault, engine.flushes) == (None, 1)
+
+
 async def test_without_a_flush_other_prompts_push_it_out_of_l1():
     engine = Engine("small l1")
     proof = await run(engine, flush=None)
