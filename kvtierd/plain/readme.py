@@ -152,8 +152,10 @@ def _list_script_notes(command: PlainCommand, node: PlainNode) -> Iterator[str]:
         if path in (node.absent_paths or ()) and any(path in word for word in command.argv):
             yield f"does not mount {path}, which this host lacks."
     flush_calls = (call for calls in unit.talk.flush.values() for call in calls) if unit.talk else ()
-    for path in sorted({call.bearer_file for call in flush_calls} & set(unit.files), key=str):
-        yield f"empties its caches only for a request with the key at the end of {path}."
+    key_files = {call.bearer_file for call in flush_calls}
+    for path in unit.files:
+        if path in key_files:
+            yield f"empties its caches only for a request with the key at the end of {path}."
     option_file = unit.kv_keys.option_file if unit.kv_keys else ""
     if option_file:
         yield f"reads {option_file}, which is not copied."

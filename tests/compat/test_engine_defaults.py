@@ -49,6 +49,8 @@ PATCHED_CASES = {
     "0.13": (case(engine(version="0.13.0")), "logprobs_patch"),
     "0.23": (case(engine(args={"kv-transfer": {"hybrid": False}})), "load_async"),
     "0.30": (case(engine(version="0.30.0", args={"kv-transfer": {"hybrid": False}})), "recompute"),
+    "keys": (case(engine(args={"api-key": ["one", "two"]}, env={"VLLM_SERVER_DEV_MODE": "1"})), "--api-key"),
+    "SGLang 1.0": (case(engine(plugin="sglang", version="1.0.1")), "/flush_cache"),
     "container": (
         case(engine(runner="docker", image="vllm-memcache"), host="a2-8cards-with-images"),
         "logprobs_patch",

@@ -56,7 +56,7 @@ def test_a_plan_shows_no_secrets(run, tmp_path, form):
     settings.write_text(Path(A2[1]).read_text().partition("[engine.args]")[0] + secrets)
     code, out, _ = run("plan", "--settings", settings, *A2[2:], *form)
     assert code == 0
-    assert "--api-key" in out
+    assert "VLLM_API_KEY" in out
     assert "***" in out
     assert "Zm9v" not in out
     assert "hush" not in out

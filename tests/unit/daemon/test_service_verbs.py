@@ -17,12 +17,14 @@ from kvtierd.errors import UnitError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.restart_queue import Restart, WaitReason
 from kvtierd.node.settings_watch import SettingsWatch
+from kvtierd.plan.model import EngineTalk, HttpCall
+from kvtierd.plugins import PluginSet
 from kvtierd.pool.link import PoolLink
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 from tests.support.mentions import raises_code
 from tests.support.mocks import mock_of
-from tests.support.node_lab import make_node
+from tests.support.node_lab import make_node, unit_spec
 
 BEFORE = UnitView(
     id="u", kind="engine", name="e", state=UnitState.FAILED, reason="", pid=None, since_unix_seconds=1.0, restarts=0,
@@ -40,6 +42,15 @@ def mock_parts():
         "reload": mock.Mock(),
         "preview": mock.Mock(),
     }
+
+
+async def test_an_engine_is_flushed_as_it_was_started_and_not_as_it_is_planned(tmp_path, monkeypatch):
+    started = unit_spec("kvtier-engine-a", plugin="refengine", talk=EngineTalk(no_flush={"L1": "no route"}))
+    planned = started.model_copy(update={"talk": EngineTalk(flush={"L1": (HttpCall(path="/l1"),)})})
+    node = make_node(tmp_path, planned, plugins=mock_of(PluginSet))
+    monkeypatch.setattr(node.supervisor, "running_spec", lambda _: started)
+    verbs = NodeVerbs(node, status=mock_of(StatusCollector), **mock_parts())
+    assert (await verbs.flush_engine("a")).why_not == "no route"
 
 
 def now(**changes):

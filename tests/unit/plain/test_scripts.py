@@ -364,6 +364,7 @@ def test_import_gives_the_same_engine_back(lab, case):
     settings, inventory = ROUND_TRIPS[case]
     lab.write(merge(settings, {"node": None}), inventory)  # import leaves the series to the host
     result = lab.kvtierctl("import", *sorted(lab.directory.glob("*.sh")))
+    assert "error" not in result, result["error"]
     assert str(lab.directory) not in str(tomllib.loads(result["settings"]))
     (lab.root / "back.toml").write_text(result["settings"])
     assert lab.plan_engines(lab.root / "back.toml") == lab.plan_engines(lab.settings)
@@ -453,7 +454,7 @@ def test_the_guide_s_single_host_differs_only_as_listed(lab, version):
     assert "Memory" not in listed
     if version:  # the guide's own
         options = {name.partition(".")[0] for name in listed["engine-qwen3.sh"] if name.startswith("--")}
-        assert options == {"--additional-config", "--host"}
+        assert options == {"--additional-config", "--host", "--middleware"}
 
 
 @pytest.mark.parametrize(("prefix", "is_named"), [("/usr/lib/kvtierd", True), ("/opt/memcache", False)])

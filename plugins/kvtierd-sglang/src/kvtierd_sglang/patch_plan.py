@@ -89,4 +89,4 @@ def with_key_patch_env(context: EngineContext, env: Mapping[str, str]) -> dict[s
 
 def _key_patch_directory(context: EngineContext) -> str:
     # Its own entry of PYTHONPATH: in the one above, SGLang could find the rank patch of an earlier start.
-    return f"{context.patch_directory}/admin-key"
+    return f"{context.patch_directory}/admin-patch"

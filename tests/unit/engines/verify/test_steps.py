@@ -12,7 +12,7 @@ from kvtierd.engines.verify import steps as proof_module
 from kvtierd.engines.verify.engine_under_test import EngineUnderTest
 from kvtierd.engines.verify.prompts import nth_seed, random_prompt
 from kvtierd.engines.verify.steps import ProofOptions, verify_engine
-from kvtierd.errors import KvtierError, WorkloadError
+from kvtierd.errors import KvtierError, UnitError, WorkloadError
 from kvtierd.plan.engine import EngineObservation, HttpCall, TierTokens
 from kvtierd.plan.model import EngineTalk, UnitSpec
 
@@ -107,6 +107,8 @@ class Engine:
             elif path == "/flush":
                 self.flush()
                 answer = {}
+            elif path == "/absent":
+                status, answer = 404, {}
             elif path == "/v1/models":
                 answer = {
                     "data": [
