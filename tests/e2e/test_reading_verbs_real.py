@@ -40,9 +40,9 @@ ENGINE_KEY = "in-no-known-f0rm"
 # No rule takes this for a secret, so only leaving the whole text out hides it.
 UNPARSED = "unrec0gnisable"
 CRASHING_ENGINE = f"""#!{sys.executable}
-import sys
-if "--api-key" in sys.argv:
-    print("serving for", sys.argv[sys.argv.index("--api-key") + 1], "\\nRuntimeError: it has crashed")
+import os, sys
+if "VLLM_API_KEY" in os.environ:
+    print("serving for", os.environ["VLLM_API_KEY"], "\\nRuntimeError: it has crashed")
     sys.exit(1)
 """
 

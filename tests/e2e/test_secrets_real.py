@@ -26,7 +26,7 @@ SECRETS = (*KEYS, ENVIRONMENT["VAULT_PASS"], ENVIRONMENT["HF_TOKEN"], "Pa55-w0rd
 # Stands in for vLLM and says what vLLM says at its start. Whoever wraps it may say more.
 ENGINE = """#!{python}
 import os, sys, time
-keys = sys.argv[sys.argv.index("--api-key") + 1:][:3]
+keys = [os.environ[f"KVTIERD_VLLM_API_KEY_{{number}}"] for number in (1, 2, 3)]
 print("INFO 11-30 12:00:00 [api_server.py:1] non-default args:", {{"api_key": keys, "max_model_len": 4096}})
 print("INFO serving for", keys[0], "and", keys[1], "with 277,760 tokens")
 print(*(f"{{name}}={{os.environ[name]}}" for name in {names}), sep="\\n", flush=True)
@@ -82,6 +82,7 @@ def test_no_secret_is_shown_or_leaves_the_node(node, tmp_path):
     assert "with 277,760 tokens" in files["logs/units/kvtier-engine-open.log"]
     assert "max-model-len = 4096" in files["settings.toml"]
     (engine,) = [unit for unit in json.loads(shown["GetPlan"])["units"] if unit["name"] == "open"]
-    assert engine["argv"][-4:-1] == ["***", "--max-model-len", "4096"]
+    assert "--max-model-len 4096" in " ".join(engine["argv"])
+    assert engine["env"]["VLLM_API_KEY"] == "***"
     stored = json.loads((node.directory / "state" / "plan.json").read_text())
-    assert KEYS[0] in next(unit for unit in stored["units"] if unit["name"] == "open")["argv"]
+    assert KEYS[0] in next(unit for unit in stored["units"] if unit["name"] == "open")["env"].values()

@@ -1,7 +1,6 @@
 """Where an engine's secrets go, and who gets the API guard. tests/engines/test_keys.py runs it in the real engines."""
 
 import ast
-import json
 
 import pytest
 from kvtierd_vllm.ascend import VllmAscendDriver
@@ -26,10 +25,10 @@ def middleware(made):
 @pytest.mark.parametrize(
     ("args", "env"),
     [
-        ({"api-key": "hush"}, {"VLLM_API_KEY": "hush", "KVTIERD_VLLM_API_KEYS": '["hush"]'}),
+        ({"api-key": "hush"}, {"VLLM_API_KEY": "hush", "KVTIERD_VLLM_API_KEY_1": "hush"}),
         (
             {"api_key": ["hush", "hush2"]},
-            {"VLLM_API_KEY": "hush", "KVTIERD_VLLM_API_KEYS": '["hush", "hush2"]'},
+            {"VLLM_API_KEY": "hush", "KVTIERD_VLLM_API_KEY_2": "hush2"},
         ),
         ({"api-k": "hush"}, {"VLLM_API_KEY": "hush"}),
         ({"hf_token": "hush"}, {"HF_TOKEN": "hush"}),
@@ -117,5 +116,5 @@ def test_the_unit_can_be_a_service_and_its_container_sees_the_guard_but_its_comm
 
     assert unit.secret_files == ()  # systemd's back end refuses a unit with any
     assert "/var/lib/kvtierd/engines/qwen3:/var/lib/kvtierd/engines/qwen3" in unit.argv
-    assert json.loads(unit.env["KVTIERD_VLLM_API_KEYS"]) == ["hush", "hush2"]
+    assert unit.env["KVTIERD_VLLM_API_KEY_2"] == "hush2"
     assert "hush" not in " ".join(unit.argv) + plan.shown().model_dump_json()

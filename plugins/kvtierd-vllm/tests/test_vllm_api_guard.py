@@ -44,7 +44,8 @@ async def test_an_engine_without_a_key_asks_for_none():
 
 
 async def test_the_keys_of_the_settings_win_over_that_of_the_config_file(monkeypatch):
-    monkeypatch.setenv(api_guard.KEYS_VARIABLE, '["first", "second"]')
+    monkeypatch.setenv(f"{api_guard.KEY_PREFIX}1", "first")
+    monkeypatch.setenv(f"{api_guard.KEY_PREFIX}2", "second")
 
     assert await ask(api_guard.KeyCheck, "/tokenize", "second") == "passed"
     assert await ask(api_guard.KeyCheck, "/tokenize", "right") == 401

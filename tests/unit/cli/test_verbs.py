@@ -56,8 +56,8 @@ def test_a_plan_shows_no_secrets(run, tmp_path, form):
     settings.write_text(Path(A2[1]).read_text().partition("[engine.args]")[0] + secrets)
     code, out, _ = run("plan", "--settings", settings, *A2[2:], *form)
     assert code == 0
-    assert "VLLM_API_KEY" in out
-    assert "***" in out
+    assert "--api-key" not in out
+    assert "***" in out or not form  # only the JSON has the variables
     assert "Zm9v" not in out
     assert "hush" not in out
 

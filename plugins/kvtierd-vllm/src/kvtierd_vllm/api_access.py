@@ -5,7 +5,6 @@ The command line names the guard, so an engine whose copy is missing does not st
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
 from importlib import resources
 from typing import Any, Final
@@ -20,7 +19,7 @@ from kvtierd.plugin_api import (
     Tier,
     merge_env,
 )
-from kvtierd_vllm.api_guard import KEY_VARIABLE, KEYS_VARIABLE, RESET_KEY_NAME, RESET_PATH, RESET_POOL_QUERY
+from kvtierd_vllm.api_guard import KEY_PREFIX, KEY_VARIABLE, RESET_KEY_NAME, RESET_PATH, RESET_POOL_QUERY
 from kvtierd_vllm.api_servers import has_rust_frontend
 from kvtierd_vllm.arguments import canonical_name, options_in_effect
 
@@ -84,7 +83,8 @@ def _key_env(context: EngineContext, given: list[str], remarks: Remarks) -> dict
             f"args.{_API_KEY} can be only one key, and none beside that of a config file, since {why_unguarded}",
             f"move it into a YAML file of mode 0600 as {_API_KEY}: [KEY, ...], and name that file with args.config",
         )
-    return {KEY_VARIABLE: keys[0], KEYS_VARIABLE: json.dumps(keys)}
+    numbered = {f"{KEY_PREFIX}{number}": key for number, key in enumerate(keys, start=1)}
+    return {KEY_VARIABLE: keys[0], **numbered}
 
 
 def _token_env(context: EngineContext, tokens: list[str], remarks: Remarks) -> dict[str, str]:
@@ -146,14 +146,6 @@ def without_middleware(argv: tuple[str, ...]) -> tuple[str, ...]:
     """Returns the command line without the guard's classes, which a script of ``plan --scripts`` names."""
     values = {at for at, word in enumerate(argv) if word.startswith(f"{MODULE_NAME}.")}
     return tuple(word for at, word in enumerate(argv) if values.isdisjoint({at, at + 1}))
-
-
-def read_keys(env: Mapping[str, str]) -> list[str]:
-    """Returns the keys that ``with_secrets_in_env`` has put into these variables. Raises ``ValueError`` if damaged."""
-    keys = json.loads(env.get(KEYS_VARIABLE, "[]"))
-    if not isinstance(keys, list):
-        raise ValueError(f"{KEYS_VARIABLE} is not a list")
-    return [str(key) for key in keys]
 
 
 def _guard_directory(context: EngineContext) -> str:

@@ -7,10 +7,11 @@ nothing of kvtierd. ``kvtierd_vllm.api_access`` decides when. It uses only ASGI 
 from __future__ import annotations
 
 import hmac
+import itertools
 import json
 import logging
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -18,7 +19,8 @@ Scope = dict[str, Any]
 Channel = Callable[..., Awaitable[Any]]
 
 KEY_VARIABLE: Final = "VLLM_API_KEY"  # vLLM's own, which takes one key
-KEYS_VARIABLE: Final = "KVTIERD_VLLM_API_KEYS"  # all keys of args.api-key, as a JSON list
+# Followed by 1, 2, ... for the keys of args.api-key. In a variable of its own, each is known as a secret and masked.
+KEY_PREFIX: Final = "KVTIERD_VLLM_API_KEY_"
 RESET_KEY_NAME: Final = "reset.key"  # beside this file
 RESET_PATH: Final = "/reset_prefix_cache"
 RESET_POOL_QUERY: Final = "reset_external=true"
@@ -34,7 +36,7 @@ class KeyCheck:
 
     def __init__(self, app: Channel) -> None:
         self._app = app
-        self._keys_in_settings = json.loads(os.environ.get(KEYS_VARIABLE, "[]"))
+        self._keys_in_settings = list(find_numbered_keys(os.environ).values())
 
     async def __call__(self, scope: Scope, receive: Channel, send: Channel) -> None:
         vllm_keys = [] if _needs_no_key(scope) else _list_vllm_keys(scope)
@@ -64,6 +66,12 @@ class CacheReset:
         includes_pool = scope["query_string"] == RESET_POOL_QUERY.encode()
         is_empty = await scope["app"].state.engine_client.reset_prefix_cache(reset_connector=includes_pool)
         await _send_json(send, 200, {"success": bool(is_empty)})
+
+
+def find_numbered_keys(env: Mapping[str, str]) -> dict[str, str]:
+    """Returns the variables with the keys of args.api-key, in their order."""
+    names = (f"{KEY_PREFIX}{number}" for number in itertools.count(1))
+    return {name: env[name] for name in itertools.takewhile(env.get, names)}
 
 
 def _needs_no_key(scope: Scope) -> bool:

@@ -17,8 +17,8 @@ from kvtierd.plugin_api import (
     join_config_file,
     read_engine_line,
 )
-from kvtierd_vllm.api_access import read_keys, without_middleware
-from kvtierd_vllm.api_guard import KEYS_VARIABLE
+from kvtierd_vllm.api_access import without_middleware
+from kvtierd_vllm.api_guard import KEY_PREFIX, find_numbered_keys
 from kvtierd_vllm.api_servers import default_api_servers
 from kvtierd_vllm.arguments import read_count
 from kvtierd_vllm.hosts import (
@@ -60,7 +60,7 @@ REASONS: Final = {
     _TRANSFER: "kvtierd connects the engine to its pool, with a lookup port of its own and a policy for failed loads",
     f"{_TRANSFER}.kv_role": "without a connector between prefill and decode, the engine both loads and saves",
     **dict.fromkeys(
-        (*_SECRETS, *_SECRETS.values(), KEYS_VARIABLE),
+        (*_SECRETS, *_SECRETS.values(), KEY_PREFIX),
         "secrets are in a file of mode 0600: every user can read a command line",
     ),
     **dict.fromkeys(("data-parallel-", "node-rank", "master-", "headless"), _OTHER_HOSTS),
@@ -133,8 +133,8 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
     for name in (*_SECRETS, *file_secrets):
         if args.pop(name, None) is not None:
             secrets[name] = given[name]
-    if keys := read_keys(command.env):
-        secrets["api-key"] = keys
+    if numbered_keys := find_numbered_keys(command.env):
+        secrets["api-key"] = list(numbered_keys.values())
     if secrets:
         if "config" in args:
             raise ValueError(f"move the secret {next(iter(secrets))} into {args['config']}")
@@ -164,7 +164,7 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         uses_pool=line.uses_memcache,
         other_store=store,
         api_key=next(iter(secrets.get("api-key", ())), ""),
-        moved_variables=(*_SECRETS.values(), KEYS_VARIABLE),
+        moved_variables=(*_SECRETS.values(), *numbered_keys),
         secret_files=files,
         reasons=reasons,
         remarks=tuple(remarks),
