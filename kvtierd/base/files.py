@@ -22,6 +22,19 @@ if TYPE_CHECKING:
     from typing import BinaryIO
 
 LOCK_NAME = "kvtierd.lock"
+PRIVATE_MODE = 0o600
+"""For a file that may hold users' prompts. No other mode is safe for every input: a pipe has none, and a file may be
+private through its group or its directory."""
+
+
+def mode_for_output(path: Path | str) -> int:
+    """Returns the mode for a verb's output without private content: what the umask and an existing file allow."""
+    umask = os.umask(0o077)  # it can be read only by setting it; this value is safe for other threads
+    os.umask(umask)
+    mode = 0o666 & ~umask
+    with contextlib.suppress(OSError):
+        mode &= os.stat(path).st_mode
+    return mode
 
 
 def write_atomic(

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, BinaryIO, Final, Literal, NamedTuple
 
-from kvtierd.base.files import open_atomic
+from kvtierd.base.files import PRIVATE_MODE, open_atomic
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.dataset.conversations import parse_conversation
 from kvtierd.workload.dataset.forms import detect_form, is_one_request, use_input_as_prompt, why_not_a_request
@@ -214,7 +214,7 @@ def convert(
     input_lengths = _LengthRange()
     chosen_lengths = _LengthRange()
     rounds = 1 if options.output_format == "qa" else options.rounds
-    with open_atomic(options.output) as stream:
+    with open_atomic(options.output, mode=PRIVATE_MODE) as stream:
         chosen = _QuestionWriter(stream, _TEMPLATES[options.output_format], rounds)
         for text, length in _select_questions(options, skips, input_lengths, encode, progress):
             chosen.add(text)

@@ -9,7 +9,7 @@ import re
 from importlib import resources
 from pathlib import Path
 
-from kvtierd.base.files import open_atomic
+from kvtierd.base.files import mode_for_output, open_atomic
 
 SOURCE_TEXT_FILE = "alice_in_wonderland.txt"
 
@@ -26,7 +26,7 @@ def write_sample(output: Path, *, records: int, shortest: int, longest: int, see
     text = resources.files("kvtierd.data").joinpath(SOURCE_TEXT_FILE).read_text(encoding="utf-8")
     sentences = [" ".join(s.split()) for s in re.split(r"(?<=[.!?])\s+", text) if len(s.split()) > 3]
     rng = random.Random(seed)
-    with open_atomic(output) as stream:
+    with open_atomic(output, mode=mode_for_output(output)) as stream:
         for number in range(records):
             wanted = rng.randint(shortest, longest)
             words = [f"Document {number + 1} of sample {seed}."]

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvtierd.base.files import write_atomic
+from kvtierd.base.files import PRIVATE_MODE, mode_for_output, write_atomic
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.load.client import Api
 from kvtierd.workload.load.http_stream import ServerOrigin, parse_origin
@@ -169,7 +169,8 @@ def write_config(
         output / "datasets" / f"{DATASET}.py": template.format(path=str(data)),
     }
     for path, text in contents.items():
-        write_atomic(path, text.encode("utf-8", errors="replace"))
+        mode = PRIVATE_MODE if path == data else mode_for_output(path)
+        write_atomic(path, text.encode("utf-8", errors="replace"), mode=mode)
     command = ["ais_bench", "--config-dir", str(output)]
     command += ["--models", MODEL, "--datasets", DATASET]
     command += ["--mode", "perf", "--num-warmups", "0"]

@@ -11,7 +11,7 @@ import os
 from pathlib import Path
 from typing import IO, Any, Final
 
-from kvtierd.base.files import write_atomic
+from kvtierd.base.files import PRIVATE_MODE, write_atomic
 from kvtierd.base.text_files import TextFileError, read_json, read_lines, reraise_file_errors
 from kvtierd.errors import KvtierError, StateError, WorkloadError
 from kvtierd.workload.load.measure import RequestRecord
@@ -23,7 +23,10 @@ MAX_RESULT_BYTES: Final = 64 * 1024**2
 
 
 class RunFiles:
-    """Writes one run's files. A disk that is full does not end the run: ``problem`` says what could not be written."""
+    """Writes one run's files. A disk that is full does not end the run: ``problem`` says what could not be written.
+
+    The files are private, since an engine's error may quote the prompt.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -45,6 +48,7 @@ class RunFiles:
                 code="load.output-taken",
             )
         self._write_result(result)
+        write_atomic(self.directory / REQUESTS_FILE, b"", mode=PRIVATE_MODE)
         try:
             self._requests = (self.directory / REQUESTS_FILE).open("w", encoding="utf-8")
         except OSError as error:
@@ -97,7 +101,7 @@ class RunFiles:
 
     def _write_result(self, result: dict[str, Any]) -> None:
         text = json.dumps(result, indent=2, ensure_ascii=False) + "\n"
-        write_atomic(self.directory / RESULT_FILE, text.encode("utf-8", errors="replace"))
+        write_atomic(self.directory / RESULT_FILE, text.encode("utf-8", errors="replace"), mode=PRIVATE_MODE)
 
     def _record_write_error(self, name: str, error: OSError) -> None:
         """Stores the error in ``problem`` and closes requests.jsonl, so that later records are dropped."""

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import kvtierd
-from kvtierd.base.files import write_atomic
+from kvtierd.base.files import PRIVATE_MODE, write_atomic
 from kvtierd.base.sanitize import sanitize
 from kvtierd.workload.load.results import read_requests, read_result
 from kvtierd.workload.report.page import render_page
@@ -59,10 +59,11 @@ def write_report(runs: Sequence[Path], output: Path) -> Report:
         **{f"{plot.name}.svg": plot.svg for plot in plots},
     }
     files = []
+    # Private like the runs, whose errors may quote prompts.
     for name, content in contents.items():
-        write_atomic(output / name, content.encode("utf-8", errors="replace"))
+        write_atomic(output / name, content.encode("utf-8", errors="replace"), mode=PRIVATE_MODE)
         files.append(output / name)
     for plot in plots:
-        write_atomic(output / f"{plot.name}.png", plot.png)
+        write_atomic(output / f"{plot.name}.png", plot.png, mode=PRIVATE_MODE)
         files.append(output / f"{plot.name}.png")
     return Report(rows, text, sorted(files))

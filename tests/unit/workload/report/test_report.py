@@ -109,6 +109,7 @@ def test_files(tmp_path):
         f"{n}.{e}" for n in ("ttft-distribution", "ttft-over-time", "comparison") for e in ("png", "svg")
     }
     assert names == plots | {"report.json", "report.txt", "report.html"}
+    assert {file.stat().st_mode & 0o777 for file in made.files} == {0o600}  # errors may quote prompts
     for file in made.files:
         data = file.read_bytes()
         if file.suffix == ".png":
