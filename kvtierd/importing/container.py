@@ -145,8 +145,9 @@ def port_remarks(line: DockerLine, port: int) -> list[str]:
         others.remove(own[0])
     else:
         remarks.append(
-            f"its port {port} was not published under one fixed number, and is now a port of the host;"
-            ' write host = "127.0.0.1" to keep it from the network'
+            f"its port {port} was not published under one fixed number, so it listens on the host's 127.0.0.1;"
+            " to open it to a network, write the host's address there as host. A proxy in a container must be"
+            f" repointed: give it the host's network, and 127.0.0.1:{port} as the engine's address"
         )
     if others:
         remarks.append(f"not taken over: the published ports {', '.join(others)}")

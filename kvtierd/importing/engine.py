@@ -31,6 +31,7 @@ from kvtierd.plan.engines.identity import path_on_host
 
 VISIBLE_DEVICES: Final = "ASCEND_RT_VISIBLE_DEVICES"
 LOCAL_CONF_VARIABLE: Final = "MMC_LOCAL_CONFIG_PATH"
+_LOOPBACK: Final = "127.0.0.1"
 _MAX_FILE_VARIABLES: Final = 16
 MANAGED_VARIABLES: Final = {
     VISIBLE_DEVICES: "kvtierd sets it from devices; in a container the driver numbers them from 0",
@@ -148,7 +149,7 @@ def build_engine_table(
             secrets[part] = secret_values
     if secrets:
         names = ", ".join(key for values in secrets.values() for key in values)
-        remarks.append(f"{names}: kept in a file of mode 0600, but systemctl show gives it to every user")
+        remarks.append(f"{names}: kept in a file of mode 0600")
 
     built = EngineTable(engine, imported, table, secrets, secret_files, [*remarks, *imported.remarks], dies)
     if engine.further_ranks:
@@ -233,17 +234,21 @@ def _choose_engine_name(imported: ImportedEngine, taken: Collection[str]) -> str
 
 
 def _address_settings(engine: FoundEngine, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the ``host`` and ``port`` at which clients reach the engine; a published address comes first.
+    """Returns the ``host`` and ``port`` at which clients reach the engine.
 
-    ``localhost`` becomes 127.0.0.1. Raises ``ValueError`` if the port is not an integer.
+    A container's engine stays on loopback unless its port was published. ``localhost`` becomes 127.0.0.1.
+    Raises ``ValueError`` if the port is not an integer.
     """
     if not isinstance(settings.get("port"), int):
         raise ValueError(f"{settings.get('port')!r} is not a port")
-    published_address = (
-        find_published_address(engine.container, settings["port"]) if engine.container else None
-    )
-    host, port = published_address or (settings["host"], settings["port"])
-    return {"host": "127.0.0.1" if host == "localhost" else host, "port": port}
+    host = _LOOPBACK if settings["host"] == "localhost" else settings["host"]
+    port = settings["port"]
+    if engine.container and engine.container.network != "host":
+        # A published port does not lead to an engine that listens on its container's loopback.
+        was_reachable = host not in {_LOOPBACK, "::1"}
+        published_host, port = find_published_address(engine.container, port) or (_LOOPBACK, port)
+        host = published_host if was_reachable and published_host != "localhost" else _LOOPBACK
+    return {"host": host, "port": port}
 
 
 def _with_absolute_paths(

@@ -292,3 +292,32 @@ def test_device_files_become_logical_numbers_on_a_host_that_lacks_a_card(run, tm
     (tmp_path / "host.json").write_text(json.dumps(inventory))
     engine = engine_of(run(f"docker run {CARDS} engine:1 vllm serve /m", inventory=tmp_path / "host.json"))
     assert (engine["devices"], engine["extra_devices"]) == ([3], ["/dev/davinci6"])
+
+
+@pytest.mark.parametrize(
+    ("options", "inside", "address"),
+    [
+        ("", "0.0.0.0", ("127.0.0.1", 8000)),
+        ("--expose 8000 -p 9100:9100", "0.0.0.0", ("127.0.0.1", 8000)),
+        ("-p 127.0.0.1:9000:8000", "0.0.0.0", ("127.0.0.1", 9000)),
+        ("-p 127.0.0.1::8000", "0.0.0.0", ("127.0.0.1", 8000)),
+        ("-p 9000:8000", "127.0.0.1", ("127.0.0.1", 9000)),
+        ("-p 9000:8000", "0.0.0.0", ("0.0.0.0", 9000)),
+        ("-p 10.0.0.1:9000:8000", "0.0.0.0", ("10.0.0.1", 9000)),
+        ("--net host", "0.0.0.0", ("0.0.0.0", 8000)),
+    ],
+)
+def test_only_a_port_that_was_open_is_opened(run, options, inside, address):
+    engine = engine_of(run(f"docker run {CARDS} {options} image vllm serve /m --host {inside} --port 8000"))
+    assert (engine["host"], engine["port"]) == address
+
+
+@pytest.mark.parametrize(
+    ("key", "host"), [("expose: [8000]", "127.0.0.1"), ("ports: ['8000:8000']", "0.0.0.0")]
+)
+def test_a_service_that_compose_only_exposes_stays_on_loopback(run, tmp_path, key, host):
+    file = tmp_path / "compose.yaml"
+    file.write_text(f"services:\n  chat:\n    image: image\n    command: vllm serve /m\n    {key}\n")
+    result = run(options=[str(file)])
+    assert engine_of(result)["host"] == host
+    assert ("proxy in a container" in str(result["engines"])) == (host == "127.0.0.1")
