@@ -6,18 +6,20 @@ too much.
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Final, TypeVar, cast
 
 from kvtierd.base.secrets.files import MASK
-from kvtierd.base.secrets.rules import SECRET_FORMS, is_harmless, is_secret_name
+from kvtierd.base.secrets.rules import SECRET_FORMS, is_no_secret, is_secret_name
 from kvtierd.base.secrets.text import OPTION, mask_named_values
 
 MIN_KNOWN_CHARS: Final = 6
 T = TypeVar("T")
 
 _OPTION: Final = re.compile(OPTION)
+_URL_PASSWORD: Final = re.compile(r"://[^/:]*:(.+)@")
 _FORMS: Final = [re.compile(form, re.VERBOSE) for form in SECRET_FORMS]
 
 
@@ -25,14 +27,14 @@ class Redactor:
     """A callable that returns its argument, text or JSON values, with the secrets masked.
 
     Args:
-        known: Secrets that this host holds; masked wherever they occur. Those shorter than six characters are left
-            out: they would match ordinary words.
+        known: Secrets that this host holds; masked wherever they occur. Those shorter than six characters would
+            match ordinary words, and are masked only as a whole text, in quotes, or after ``=``.
     """
 
     def __init__(self, known: Iterable[str] = ()) -> None:
         # The longest first, or a secret that begins with another one would be masked only in part.
-        words = sorted({word for word in known if len(word) >= MIN_KNOWN_CHARS}, key=len, reverse=True)
-        self._known = re.compile("|".join(map(re.escape, words))) if words else None
+        words = sorted({form for word in known for form in _written_forms(word)}, key=len, reverse=True)
+        self._known = re.compile("|".join(map(_pattern_of_known, words))) if words else None
 
     def __call__(self, value: T) -> T:
         """Returns ``value`` with ``***`` for each secret. In JSON values, names and command lines are understood.
@@ -40,6 +42,10 @@ class Redactor:
         The result is a copy, in which tuples have become lists. The keys of mappings are never masked.
         """
         return cast("T", _map_strings(value, "", lambda _: MASK, self._redact_text))
+
+    def finds_known(self, text: str) -> bool:
+        """Returns whether one of the known secrets occurs in the text."""
+        return self._known is not None and self._known.search(text) is not None
 
     def _redact_text(self, text: str) -> str:
         if "\0" in text:  # as /proc has command lines and environments
@@ -53,6 +59,23 @@ class Redactor:
 
 redact: Final = Redactor()
 """A redactor that goes by patterns only."""
+
+
+def _written_forms(secret: str) -> Iterator[str]:
+    """Yields a secret as it is, as JSON, Python and a shell quote it, and its parts that are printed alone."""
+    if not secret.strip():
+        return
+    in_json = json.dumps(secret)[1:-1]
+    yield from (secret, in_json, json.dumps(in_json)[1:-1], json.dumps(secret, ensure_ascii=False)[1:-1])
+    yield from (repr(secret)[1:-1], secret.replace("'", """'"'"'"""))
+    parts = [*secret.splitlines(), *_URL_PASSWORD.findall(secret)]
+    yield from (part.strip() for part in parts if len(part.strip()) >= MIN_KNOWN_CHARS)
+
+
+def _pattern_of_known(secret: str) -> str:
+    if len(secret) >= MIN_KNOWN_CHARS:
+        return re.escape(secret)
+    return rf"""\A{re.escape(secret)}\Z|(?<=[="']){re.escape(secret)}(?![^\s"'\\])"""
 
 
 def secrets_in(value: Any) -> set[str]:
@@ -81,7 +104,7 @@ def _map_strings(
         }
     if isinstance(value, list | tuple):
         return _map_list_items(value, name, map_secret, map_text)
-    if name and isinstance(value, str | int) and not is_harmless(name, str(value)):
+    if name and isinstance(value, str | int) and not is_no_secret(name, str(value)):
         return map_secret(str(value))
     return map_text(value) if isinstance(value, str) else value
 

@@ -1,4 +1,7 @@
-"""The patterns of names and values that count as secrets, for everything that is displayed or leaves the host.
+"""The patterns of names and values that count as secrets.
+
+They are for text that kvtierd cannot take apart, such as an engine's log. What an operator supplies is judged by
+``kvtierd.base.secrets.harmless``.
 
 Names are compared as lower-case words with ``-`` between them, and only their end counts: ``DB_PASS`` is ``db-pass``,
 ``adminApiKey`` is ``admin-api-key``. So ``api_key_file``, ``token_count`` and ``first_pass_seconds`` name no secret.
@@ -55,7 +58,8 @@ SECRET_FORMS: Final = (
     r"-----BEGIN[ ](?P<what>[A-Z ]*PRIVATE[ ]KEY(?:[ ]BLOCK)?)-----(?P<secret>(?s:.*?))(?:-----END[ ](?P=what)-----|\Z)",
     # Bearer SECRET, Basic SECRET
     r"\b(?i:Bearer|Basic)[ \t]+(?P<secret>[A-Za-z0-9._~+/=-]{6,})",
-    r"""(?i:(?<![a-z0-9+.-])[a-z][a-z0-9+.-]{0,20}+)://[^/\s:@"']*+:(?P<secret>[^/\s@"']++)@  # http://user:SECRET@host""",
+    r"""(?i:(?<![a-z0-9+.-])[a-z][a-z0-9+.-]{0,20}+)://[^/\s:"']*+:
+        (?!\d{1,5}/)(?P<secret>[^\s"]{1,500})@  # http://user:SECRET@host, up to the last @; not http://host:80/a@b""",
     r"""(?i:\bhttps?)://(?P<secret>[^/\s:@"']{16,}+)@  # https://SECRET@host""",
     # sshpass -p SECRET, curl ... -u SECRET, mysql ... -pSECRET, docker login ... -p SECRET
     r"""\b(?:sshpass[ \t]+-p | curl[ \t](?:[^\n]{0,200}?[ \t])?(?:-u|--user) | mysql\w*+[ \t](?:[^\n]{0,200}?[ \t])?-p(?=\S)
@@ -101,25 +105,26 @@ def is_secret_name(name: str) -> bool:
 
 @functools.lru_cache(maxsize=4096)
 def _is_secret_name_cached(name: str) -> bool:
-    words = _to_kebab_case(name)
+    words = to_kebab_case(name)
     if _ORDINARY.search(words):
         return False
     return _SECRET.search(words) is not None or _AS_WRITTEN.fullmatch(name) is not None
 
 
-def _to_kebab_case(name: str) -> str:
+def to_kebab_case(name: str) -> str:
+    """Returns the name as lower-case words with ``-`` between them."""
     return "-".join(_WORD.findall(name)).lower()
 
 
 def has_multiword_value(name: str) -> bool:
     """Returns whether the name's value is several words without quotes, as for ``Authorization``."""
-    return _SPACED.search(_to_kebab_case(name)) is not None
+    return _SPACED.search(to_kebab_case(name)) is not None
 
 
-def is_harmless(name: str, value: str) -> bool:
+def is_no_secret(name: str, value: str) -> bool:
     """Returns whether the value is no secret despite its name: empty, a boolean, a version, a count or the like."""
     if not value or _HARMLESS.fullmatch(value):
         return True
     if _COUNTED.fullmatch(name) and _COUNT.fullmatch(value):
         return True
-    return value.startswith("/") and _to_kebab_case(name) in DIRECTORY_NAMES
+    return value.startswith("/") and to_kebab_case(name) in DIRECTORY_NAMES

@@ -11,7 +11,7 @@ import re
 from typing import Final, NamedTuple
 
 from kvtierd.base.secrets.files import MASK
-from kvtierd.base.secrets.rules import has_multiword_value, is_harmless, is_secret_name
+from kvtierd.base.secrets.rules import has_multiword_value, is_no_secret, is_secret_name
 
 # Repetitions are possessive or bounded: a line of 64 KiB must not take a minute. A group is repeated as (?>(?:...)*),
 # because (?:...)*+ matches too much before Python 3.11.5, and Debian 12 has 3.11.2.
@@ -122,7 +122,7 @@ def _mask_values(text: str, named: re.Match[str]) -> tuple[int, str]:
     # "password: no" is harmless, but "password: no country for me" is a passphrase.
     words_follow = has_several_words and word[-1:] not in ",;" and _BLANKS.match(text, end)
     begins_phrase = words_follow and not word[:1].isdigit()
-    if is_harmless(name, word.rstrip(_CLOSING)) and not begins_phrase:
+    if is_no_secret(name, word.rstrip(_CLOSING)) and not begins_phrase:
         return at, ""
     shown = text[at:start] + MASK + text[stop:end]
     while more := separator.match(text, end):

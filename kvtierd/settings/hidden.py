@@ -1,0 +1,43 @@
+"""Finds what may be a secret in the settings whose values the operator chooses freely. Pure.
+
+Imports no pydantic: kvtierctl prints differences without it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+from kvtierd.base.secrets.files import MASK
+from kvtierd.base.secrets.harmless import hidden_arguments, hidden_values, mask_arguments, mask_value
+
+if TYPE_CHECKING:
+    from kvtierd.settings.model import Settings
+
+FREE_SETTINGS: Final = frozenset({"args", "env", "docker_args", "conf", "local_conf", "api_key_file"})
+"""``api_key_file`` is among them because a key may begin with a slash, and is then taken for a path."""
+
+
+def hidden_in_settings(settings: Settings) -> set[str]:
+    """Returns the freely chosen values that are not known to be harmless."""
+    hidden = set[str]()
+    for section in (settings.meta, settings.gateway, *settings.engine):
+        for name in FREE_SETTINGS:
+            hidden.update(hidden_in_free_setting(name, getattr(section, name, None)))
+    # A variable may repeat these, which are shown in any case.
+    return hidden - {text for engine in settings.engine for text in (engine.name, engine.model, engine.image)}
+
+
+def hidden_in_free_setting(name: str, value: Any) -> Iterator[str]:
+    """Yields the texts in a setting's value that are not known to be harmless."""
+    return hidden_arguments(value) if _is_command_line(name, value) else hidden_values(name, value)
+
+
+def mask_free_setting(name: str, value: Any, mask: str = MASK) -> Any:
+    """Returns a setting's value with ``mask`` for each part that is not known to be harmless."""
+    return mask_arguments(value, mask) if _is_command_line(name, value) else mask_value(name, value, mask)
+
+
+def _is_command_line(name: str, value: Any) -> bool:
+    is_list = name == "docker_args" and isinstance(value, list | tuple)
+    return is_list and all(isinstance(word, str) for word in value)
