@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, Self
 
 from pydantic import Field, model_validator
 
-from kvtierd.base.secrets.redact import redact
+from kvtierd.base.secrets.redact import Redactor, secrets_in
 from kvtierd.plan.inventory import Record
 from kvtierd.plan.model_cache import PoolSupport
 from kvtierd.plan.shares import EngineShare
@@ -370,6 +370,8 @@ class UnitSpec(Record):
     pool_support: PoolSupport = Field(default=PoolSupport(), exclude_if=lambda value: value == PoolSupport())
     patches: tuple[EnginePatch, ...] = Field(default=(), exclude_if=lambda value: not value)
     hazards: tuple[Hazard, ...] = Field(default=(), exclude_if=lambda value: not value)
+    # Those of the plan's ``hidden_values`` that are in its command line, environment or file of options.
+    hidden_values: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value, repr=False)
     planned_digest: str = Field(default="", exclude=True)  # the digest before IDENTITY_MARK was filled in
     guard_file: str | None = (
         None  # holds the deadline after which the unit is killed, even if the daemon is down
@@ -391,6 +393,11 @@ class UnitSpec(Record):
             relevant["weights_id"] = self.kv_keys.stated
         text = json.dumps(relevant, sort_keys=True)
         return self.planned_digest or hashlib.sha256(text.encode()).hexdigest()[:16]
+
+    @property
+    def masked_values(self) -> set[str]:
+        """The values that are masked wherever the unit's output is shown."""
+        return {*self.hidden_values, *secrets_in((self.argv, self.env))}
 
     @property
     def served_name(self) -> str:
@@ -657,6 +664,7 @@ class GatewayPlan(Record):
 # field must be listed here or be absent with their settings, which is what exclude_if is for.
 _NEW_FIELDS: Final[dict[str, Any]] = {
     "made_by": True,
+    "hidden_values": True,
     "fabric_memory_bytes": True,
     "tolerated_failures": True,
     "pool": {"pending_restart", "max_rank_bytes", "next_ceilings", "shares"},
@@ -670,6 +678,7 @@ _NEW_FIELDS: Final[dict[str, Any]] = {
             "pool_support": True,
             "patches": True,
             "hazards": True,
+            "hidden_values": True,
             "talk": {"names_from_file", "rank_urls"},
         }
     },
@@ -704,6 +713,8 @@ class NodePlan(Record):
     fabric_memory_bytes: int | None = Field(default=None, exclude_if=lambda value: value is None)
     # The messages of the refusals of ``validation.known_failures`` that this host has run with, newest first.
     tolerated_failures: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
+    # What the operator has supplied and is not known to be harmless. ``shown`` masks these values.
+    hidden_values: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value, repr=False)
     # With ``direct``: the plan for each possible master. Neither shown nor stored.
     failover_plans: dict[str, NodePlan] = Field(default_factory=dict, exclude=True, repr=False)
 
@@ -736,8 +747,18 @@ class NodePlan(Record):
         return self.model_dump(mode="json", exclude=_NEW_FIELDS | {"pool": unused | _NEW_FIELDS["pool"]})
 
     def shown(self) -> Self:
-        """Returns a copy that may leave the host: secrets in environments, command lines and messages are masked.
+        """Returns a copy that may leave the host: ``hidden_values`` and whatever looks like a secret are masked.
 
         The copy has no failover plans.
         """
-        return self.model_validate(redact(self.model_dump(mode="json")))
+        values = self.model_dump(mode="json")
+        # Field by field, since a hidden value may be a word that also occurs in a unit's id or kind.
+        mask = Redactor(values.pop("hidden_values", ()))
+        for unit in values["units"]:
+            unit.pop("hidden_values", None)
+            unit |= {name: mask(unit[name]) for name in ("argv", "env", "kv_keys") if name in unit}
+        for file in values["files"]:
+            file["content"] = mask(file["content"])
+        for remark in (*values["notes"], *values["refusals"]):
+            remark |= {name: mask(text) for name, text in remark.items() if name != "code"}
+        return self.model_validate(Redactor()(values))

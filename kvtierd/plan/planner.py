@@ -24,6 +24,7 @@ from kvtierd.plan.engines.resources import engine_resources
 from kvtierd.plan.gateway import GatewayDriver
 from kvtierd.plan.gateways.launch import plan_gateway
 from kvtierd.plan.gateways.models import served_names
+from kvtierd.plan.hidden_values import with_hidden_values
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.memcache.crash_purge import why_crash_purges
 from kvtierd.plan.memcache.launcher import build_memcache_launcher
@@ -164,7 +165,8 @@ def make_plan(
     )
     # After the failover plans, which a plan with refusals does not get: the caller may withdraw these.
     plan = with_known_failures(plan, context(master))
-    return with_card_remarks(plan, settings, inventory, owned_pids)
+    plan = with_card_remarks(plan, settings, inventory, owned_pids)
+    return with_hidden_values(plan, settings, inventory)
 
 
 def _run_planning_pass(

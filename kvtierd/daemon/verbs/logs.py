@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
-from kvtierd.base.secrets.redact import Redactor, secrets_in
+from kvtierd.base.secrets.redact import Redactor
 from kvtierd.cluster.events import ClusterEvents
 from kvtierd.control.event_messages import event_message
 from kvtierd.control.handlers import verb
@@ -89,7 +89,7 @@ class LogVerbs:
         """Returns the secrets in the unit's command and environment, both as planned and as running."""
         planned = self._node.plan.unit(unit_id) if self._node.plan else None
         specs = (planned, self._node.supervisor.running_spec(planned)) if planned else ()
-        return {secret for spec in specs for secret in secrets_in((spec.argv, spec.env))}
+        return {secret for spec in specs for secret in spec.masked_values}
 
     async def _stream_output(self, unit_id: str, lines: int, *, follow: bool) -> AsyncGenerator[str]:
         """Yields the unit's last lines unmasked (``DEFAULT_LINES`` for 0); with ``follow``, new lines too."""

@@ -18,7 +18,7 @@ from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.extras import LOCAL_PLUGINS, install_hint, is_packaged
 from kvtierd.base.files import write_atomic
 from kvtierd.base.sanitize import sanitize, sanitize_lines
-from kvtierd.base.secrets.redact import Redactor, secrets_in
+from kvtierd.base.secrets.redact import Redactor
 from kvtierd.base.system_calls import system_call
 from kvtierd.engines.hangs.detector import ProcessActivity
 from kvtierd.errors import KvtierError
@@ -84,7 +84,7 @@ class EngineProcesses:
             lines += [
                 f"thread {t.pid} {t.comm}: {t.state} {wchan}" for t, wchan in _read_threads(process.pid)
             ]
-        redact = Redactor(secrets_in((self._spec.argv, self._spec.env)))
+        redact = Redactor(self._spec.masked_values)
         directory = logs / "stacks" / self._spec.id
         directory.mkdir(parents=True, exist_ok=True)
         path = directory / time.strftime("%Y%m%dT%H%M%SZ.txt", time.gmtime(unix_seconds()))

@@ -10,7 +10,7 @@ import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from kvtierd.base.secrets.redact import redact
+from kvtierd.base.secrets.harmless import mask_value
 from kvtierd.plan.engine import EngineContext
 from kvtierd.plan.engine_profile import EngineProfile, argument_problems, option_values
 from kvtierd.plan.inventory import OptionFile
@@ -153,5 +153,5 @@ def _format_option_value(name: str, texts: list[str]) -> str:
 
     ``name`` is not shown; it only tells whether the value is a secret.
     """
-    text = str(redact({name: " ".join(texts)})[name])
+    text = " ".join(mask_value(name, texts))
     return text if len(text) <= 80 else f"{text[:80]}..."

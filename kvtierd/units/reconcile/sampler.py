@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 
 import structlog
 
-from kvtierd.base.secrets.redact import Redactor, secrets_in
+from kvtierd.base.secrets.redact import Redactor
 from kvtierd.base.tasks import next_tick
 from kvtierd.errors import KvtierError
 from kvtierd.plan.docker import container_of
@@ -149,7 +149,7 @@ class UnitSampler:
 def redactor_for(managed: ManagedUnit) -> Redactor:
     """Returns a redactor for the secrets in the unit's planned and running command line and environment."""
     specs = (managed.spec, managed.run_spec)
-    return Redactor(secret for spec in specs for secret in secrets_in((spec.argv, spec.env)))
+    return Redactor(secret for spec in specs for secret in spec.masked_values)
 
 
 async def _redact_lines(managed: ManagedUnit, lines: Sequence[str]) -> tuple[str, ...]:
