@@ -69,7 +69,7 @@ def import_engines(
     engines [{name, source, remarks, differences [{kind, name, old, new, reason}]}]. Secrets are ***.
     """
     from kvtierd.base.secrets.redact import Redactor, secrets_in
-    from kvtierd.importing.toml_text import format_settings_toml
+    from kvtierd.settings.toml_text import format_settings_toml
 
     result = _find_and_convert_engines(
         files or (),
@@ -196,8 +196,8 @@ def _write_settings_and_secrets(output: Path, text: str, result: ImportResult) -
     Overwrites nothing: raises ``KvtierError`` if a file exists or cannot be written.
     """
     from kvtierd.importing.rights import has_private_source as is_private
-    from kvtierd.importing.toml_text import format_settings_toml
     from kvtierd.settings.sources import DROP_IN_DIRECTORY
+    from kvtierd.settings.toml_text import format_settings_toml
 
     files: dict[Path, tuple[str, int, tuple[int, int] | None]] = {}  # path -> content, mode, owner
     for engine in result.engines:

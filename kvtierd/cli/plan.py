@@ -80,7 +80,8 @@ def plan(
     ssd {disks [{name, path, identity, size_bytes, usable_bytes, unit, off}], memory_bytes, start_seconds};
     engine_waits [{unit, seconds, then ("start", "join", "restart", "wait")}];
     ports [{port, address, unit, purpose}]; direct {alias, master, addresses, clients [{unit, means, why}]} in a cluster
-    without endpoints; tls (paths of MemCache's own TLS, no keys); notes and refusals [{code, message}]. Secrets are ***.
+    without endpoints; tls (paths of MemCache's own TLS, no keys); notes and refusals [{code, message}].
+    A value of yours that is not known to be harmless is ***.
     With --scripts: directory, files, left_out (the settings that have no plain form) and notes.
     """
     from kvtierd.node.planning.writable_programs import with_program_warnings
@@ -101,14 +102,29 @@ def plan(
         _print_export_summary(written, has_pool=loaded.has_pool, as_json=as_json)
         return
     # ``shown`` hides the secrets, so print only its result.
-    node_plan = with_program_warnings(_make_plan(loaded, plugins, inventory, node)).shown()
+    whole_plan = with_program_warnings(_make_plan(loaded, plugins, inventory, node))
+    node_plan = whole_plan.shown()
     waits = _engine_pool_waits(node_plan, loaded, plugins)
     if as_json:
-        print_json(node_plan.model_dump(mode="json") | {"engine_waits": waits})
+        print_json(_plan_as_json(node_plan, whole_plan.hidden_values) | {"engine_waits": waits})
     else:
         print_plan(node_plan, waits, _daemon_ports(node_plan, loaded))
     if node_plan.refusals:
         raise typer.Exit(1)
+
+
+def _plan_as_json(shown: NodePlan, hidden_values: Sequence[str]) -> dict[str, Any]:
+    """Returns the shown plan as JSON values, with the engines' calls masked too.
+
+    ``NodePlan.shown`` leaves the calls usable for other verbs, but a key may stand in place of their key file.
+    """
+    from kvtierd.base.secrets.redact import Redactor
+
+    values = shown.model_dump(mode="json")
+    mask = Redactor(hidden_values)
+    for unit in values["units"]:
+        unit["talk"] = mask(unit["talk"])
+    return values
 
 
 def _print_stored_plan(settings: Path | None) -> None:

@@ -69,5 +69,5 @@ def support_bundle(
             if not part.problem
             else f"         -  {part.name}: {part.problem}"
         )
-    print_text(f"{bundle.path}: {format_size(bundle.size_bytes)}, secrets replaced by ***")
+    print_text(f"{bundle.path}: {format_size(bundle.size_bytes)}, possible secrets replaced by ***")
     print_text(f"Look into it before you send it: {PROMPTS_WARNING}")

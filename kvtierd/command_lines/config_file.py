@@ -9,6 +9,8 @@ import json
 import re
 from typing import Any, NamedTuple
 
+from kvtierd.base.secrets.files import MASK
+from kvtierd.base.secrets.harmless import is_plain_name
 from kvtierd.base.secrets.redact import redact
 from kvtierd.command_lines.engine import EngineLine, with_option_words
 from kvtierd.command_lines.imported import EngineCommand
@@ -79,9 +81,8 @@ def _entry_to_words(key: str, value: Any, kind: str, profile: EngineProfile, rem
     Raises ``ValueError`` for an invalid name, or a value of the wrong kind.
     """
     if not re.fullmatch(r"[a-z][a-z0-9_-]*(\.[^=\s]+)?", key):
-        raise ValueError(
-            f"{redact(key)[:60]!a} is not the name of an option; write NAME: VALUE, as in port: 8000"
-        )
+        shown = key[:60] if is_plain_name(key) else MASK
+        raise ValueError(f"{shown!a} is not the name of an option; write NAME: VALUE, as in port: 8000")
     option = profile.option(key.replace("_", "-"))
     is_known = option is not None and not option.removed
     takes_value = option is not None and is_known and bool(option.accepts)

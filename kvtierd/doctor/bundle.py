@@ -26,12 +26,19 @@ from kvtierd.base.foreign import describe_exception
 from kvtierd.base.http import http_request
 from kvtierd.base.openat import strict_opener
 from kvtierd.base.sanitize import sanitize
+from kvtierd.base.secrets.harmless import mask_value
 from kvtierd.base.secrets.redact import Redactor
 from kvtierd.checks import CannotTellError, Check, CheckContext
 from kvtierd.control.client import ControlClient
 from kvtierd.control.event_messages import event_message
 from kvtierd.control.messages import message_dict
-from kvtierd.doctor.bundle_secrets import find_known_secrets, read_settings_sources, without_settings_errors
+from kvtierd.doctor.bundle_secrets import (
+    find_known_secrets,
+    format_masked_settings,
+    mask_command_output,
+    read_settings_sources,
+    without_settings_errors,
+)
 from kvtierd.doctor.run import run_checks
 from kvtierd.doctor.stored_node import StoredNode
 from kvtierd.errors import KvtierError, StateError
@@ -203,7 +210,7 @@ class _BundleCollector:
 
         Raises ``OSError`` if ``output`` exists or cannot be written.
         """
-        listing = f"Secrets are ***; {PROMPTS_WARNING}.\n\n" + "".join(
+        listing = f"Whatever may be a secret is ***; {PROMPTS_WARNING}.\n\n" + "".join(
             f"{part.size_bytes:>10}  {part.name}{f'  NOT THERE: {part.problem}' if part.problem else ''}\n"
             for part in self.parts
         )
@@ -229,14 +236,16 @@ class _BundleCollector:
         return [result.as_dict() for result in results]
 
     async def _join_settings_files(self) -> str:
-        """Returns the text of the settings files that parse, and the names of the ``KVTIERD_`` variables.
+        """Returns the harmless values of the settings files that parse, and the names of the ``KVTIERD_`` variables.
 
-        The text is not redacted yet. Raises ``KvtierError`` without a settings file.
+        Raises ``KvtierError`` without a settings file.
         """
         if not self._sources:
             raise KvtierError("there is no settings file")
         texts = [
-            f"# ---- {file.path} {file.fault}\n" if file.fault else f"# ---- {file.path}\n{file.text}"
+            f"# ---- {file.path} {file.fault}\n"
+            if file.fault
+            else f"# ---- {file.path}\n{format_masked_settings(file)}"
             for file in self._sources
         ]
         variables = sorted(name for name in os.environ if name.startswith("KVTIERD_"))
@@ -255,7 +264,7 @@ class _BundleCollector:
         try:
             reply = await asyncio.to_thread(self._require_client().get_plan, all_fields=True)
         except KvtierError:
-            return (await self._find_local_plan()).model_dump(mode="json")
+            return (await self._find_local_plan()).shown().model_dump(mode="json")
         return json.loads(reply.plan_json)
 
     async def _find_local_plan(self) -> NodePlan:
@@ -268,7 +277,10 @@ class _BundleCollector:
         raise KvtierError("no stored plan can be read, and there are no valid settings")
 
     async def _dump_inventory(self) -> dict[str, Any]:
-        return (await self._context.inventory()).model_dump(mode="json")
+        values = (await self._context.inventory()).model_dump(mode="json")
+        for start in values.get("environments", ()):  # an image may have a token built in
+            start |= {name: mask_value("", start[name]) for name in ("env", "cann_env")}
+        return values
 
     async def _fetch_events(self) -> list[dict[str, Any]]:
         """Returns the daemon's newest ``MAX_EVENTS`` events as dicts, or else the stored ones."""
@@ -344,7 +356,9 @@ class _BundleCollector:
         if result.error:
             raise KvtierError(result.error)
         problem = result.describe()
-        return (f"# {problem}\n" if problem else "") + result.stdout + result.stderr
+        return (
+            (f"# {problem}\n" if problem else "") + mask_command_output(argv, result.stdout) + result.stderr
+        )
 
     def _list_logs_and_confs(self) -> list[tuple[Path, str]]:
         """Returns the path and archive name of the logs, newest first, and then of MemCache's rendered files.

@@ -51,13 +51,14 @@ def make_contents(
     commands = [make_plain_command(unit, node, drivers.get(unit.plugin or "")) for unit in units]
     # With the pool's options as words, since a secret is not recognised within the JSON of their variable.
     lines = [[list(with_pool_args(tuple(command.argv), command.env)), command.env] for command in commands]
-    redactor = Redactor(secrets_in(lines))
+    secret_values = secrets_in(lines)
+    redactor = Redactor({*plan.hidden_values, *secret_values})
     directories = {path: 0o755 for command in commands for path in command.directories}
 
     memory_script = make_memory_script(plan, node.directory)
     files = [memory_script] if memory_script else []
     for command in commands:
-        files += make_start_script(command, node, redactor)
+        files += make_start_script(command, node, Redactor(secret_values))  # only its owner can read it
     files += _select_planned_files(commands, node)
     files += [make_identity_file(unit, node.directory) for unit in units if unit.pool_guard]
     if any(unit.kind == "pool" for unit in units):
@@ -73,7 +74,7 @@ def make_contents(
     if any(unit.plugin == GUIDE_PLUGIN and unit.uses_pool for unit in units):
         readme += compare_with_guide(commands, node, drivers[GUIDE_PLUGIN], redactor)
     # Like the scripts, it has values from the settings.
-    files.append(FileSpec(path=f"{node.directory}/README.md", mode="0640", content="\n".join(readme)))
+    files.append(FileSpec(path=f"{node.directory}/README.md", mode="0600", content="\n".join(readme)))
     links = dict(command.link for command in commands if command.link)
     return ScriptDirectory(node.directory, files, directories, links, dropped, notes)
 
@@ -88,4 +89,5 @@ def _select_planned_files(commands: Sequence[PlainCommand], node: PlainNode) -> 
         content = file.content
         if PurePosixPath(file.path).suffix == ".conf":
             content = content.replace(" Changes made here are overwritten.", "", 1)
-        yield file.model_copy(update={"content": content})
+        has_hidden_value = Redactor(node.plan.hidden_values).finds_known(content)
+        yield file.model_copy(update={"content": content, "mode": "0600" if has_hidden_value else file.mode})

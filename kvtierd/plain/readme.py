@@ -64,8 +64,8 @@ _LEFT_OUT: Final = """\
 _SHARING: Final = """\
 ## Before you pass this on
 
-Leave out `secrets/`, if it is there, and any other file of mode 0600. Read the scripts too, since kvtierd cannot recognise
-every secret. A secret that an engine takes as an option shows in `ps` while the engine runs.
+Leave out `secrets/`, if it is there, and any other file of mode 0600 but this one. Read the scripts too, since kvtierd
+cannot recognise every secret. A secret that an engine takes as an option shows in `ps` while the engine runs.
 
 ## From the scripts to settings
 

@@ -12,6 +12,7 @@ from typing import Any
 from kvtierd.base.secrets.files import MASK
 from kvtierd.base.secrets.redact import Redactor, secrets_in
 from kvtierd.quantities import MIB, parse_duration, parse_size, size_setting
+from kvtierd.settings.hidden import FREE_SETTINGS, mask_free_setting
 
 if typing.TYPE_CHECKING:
     from pydantic.fields import FieldInfo
@@ -25,7 +26,7 @@ class SettingValue:
     """The value of one setting, in a form that can be shown, stored and compared.
 
     Attributes:
-        shown: As an operator would write it, with secrets masked.
+        shown: As an operator would write it, with ``***`` for a secret, and ``(hidden)`` for what may be one.
         digest: Of the unmasked value, so that a changed secret is noticed. Keep it as private as the settings.
         is_default: It is what kvtierd takes when the setting is left out.
     """
@@ -62,6 +63,8 @@ class _Difference(typing.Protocol):
     def new(self) -> str: ...
 
 
+# Not ``MASK``, which says that a secret is recognised, and so keeps a change from being taken back.
+_HIDDEN = "(hidden)"
 _NOT_SET = SettingValue("", "", is_default=True)
 _TABLE_IS_SET = SettingValue("(set)", "table")
 
@@ -161,9 +164,9 @@ def _section_values(section: Section, prefix: str, redact: Redactor) -> Iterator
             for inner_name, inner in value.items():
                 # More names mean a secret when they are options: --openai-key.
                 known_as = f"--{inner_name}" if name == "args" else inner_name
-                yield f"{key}.{inner_name}", _to_setting_value(known_as, inner, redact)
+                yield f"{key}.{inner_name}", _to_setting_value(known_as, inner, redact, is_free=True)
         elif value is not None:
-            masked = _to_setting_value(name, _with_unit(value, field), redact)
+            masked = _to_setting_value(name, _with_unit(value, field), redact, is_free=name in FREE_SETTINGS)
             yield key, dataclasses.replace(masked, is_default=value == field.default)
 
 
@@ -172,14 +175,18 @@ def _is_section(value: object) -> bool:
     return hasattr(type(value), "model_fields")
 
 
-def _to_setting_value(name: str, value: Any, redact: Redactor) -> SettingValue:
+def _to_setting_value(name: str, value: Any, redact: Redactor, *, is_free: bool = False) -> SettingValue:
     """Returns the value as JSON with secrets masked, together with a digest of the unmasked value.
 
-    ``name`` only tells whether the value is a secret.
+    ``name`` only tells whether the value is a secret. A value that ``is_free`` is shown only if it is harmless.
     """
     # ``default`` is for TOML's dates, which an engine's args may hold.
     exact = json.dumps(value, sort_keys=True, default=str)
-    shown = json.dumps(redact({name: value})[name], ensure_ascii=False, default=str)
+    masked = redact({name: value})[name]
+    if is_free:
+        has_secret = MASK in str(masked)
+        masked = mask_free_setting(name, masked, MASK if has_secret else _HIDDEN)
+    shown = json.dumps(masked, ensure_ascii=False, default=str)
     return SettingValue(shown, hashlib.sha256(exact.encode()).hexdigest()[:16])
 
 

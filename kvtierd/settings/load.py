@@ -18,13 +18,15 @@ from pydantic import BaseModel, ValidationError
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails
 
-from kvtierd.base.secrets.text import mask_named_values
+from kvtierd.base.secrets.files import MASK
+from kvtierd.base.secrets.harmless import is_plain_name
 from kvtierd.base.text_files import TextFileError, read_text
 from kvtierd.errors import SettingsError
 from kvtierd.settings.draft import SettingsDraft, SyntaxFault
 from kvtierd.settings.locate import Path as KeyPath
 from kvtierd.settings.locate import key_lines, line_of
 from kvtierd.settings.model import Settings
+from kvtierd.settings.quoting import mask_quoted_input, mask_quoted_names, mask_rejected, quote_line
 from kvtierd.settings.rewrite import Rewrite, without_paste_marks
 from kvtierd.settings.schema import field_at, model_of, type_at
 from kvtierd.settings.sources import (
@@ -178,7 +180,7 @@ def _load_and_validate(
         corrected -= {(p.file, p.line) for p in _validate_drafts(drafts, environment, partial=partial)[1]}
     for problem in invalid:
         if problem.line and (problem.file, problem.line) in corrected:
-            hint = _rewrite_hint(drafts[problem.file].rewrites[problem.line])
+            hint = _rewrite_hint(drafts[problem.file], problem.line)
             problems.append(dataclasses.replace(problem, hint=hint))
         else:
             problems.append(problem)
@@ -369,25 +371,30 @@ def _read_draft(file: Path, content: bytes | None) -> tuple[SettingsDraft | None
     draft = SettingsDraft(text if "\n" in text else text.replace("\r", "\n"))
     problems = []
     for fault in draft.correct_syntax():
-        hint = _rewrite_hint(draft.rewrites.get(fault.line, Rewrite(None, "")))
+        hint = _rewrite_hint(draft, fault.line)
         hint = hint or next(advice for word, advice in _SYNTAX_HINTS.items() if word in fault.message)
-        problems.append(SettingsProblem(name, fault.line, None, "syntax", fault.message, hint))
+        problems.append(
+            SettingsProblem(name, fault.line, None, "syntax", mask_quoted_names(fault.message), hint)
+        )
     for line, table in draft.correct_headers().items():
-        hint = _rewrite_hint(draft.rewrites[line])
+        hint = _rewrite_hint(draft, line)
         problems.append(SettingsProblem(name, line, table, "invalid-value", "wrong brackets", hint))
     if problems and isinstance(draft.parse(), SyntaxFault):
         return None, problems
     return draft, problems
 
 
-def _rewrite_hint(rewrite: Rewrite) -> str:
-    """Returns a hint with the rewrite's reason and corrected line. A line with a secret is not shown."""
+def _rewrite_hint(draft: SettingsDraft, line: int) -> str:
+    """Returns a hint with the reason for a line's correction, and the corrected line if all of it is harmless."""
+    rewrite = draft.rewrites.get(line, Rewrite(None, ""))
     if rewrite.line is None:
         return rewrite.reason
-    if mask_named_values(rewrite.line) != rewrite.line:  # problems reach logs and events
-        advice = "the corrected line is not shown because it holds a secret"
+    if not rewrite.line:
+        advice = "remove the line"
+    elif quoted := quote_line(draft.text, line):  # problems reach logs and events
+        advice = f"write: {quoted}"
     else:
-        advice = f"write: {rewrite.line}" if rewrite.line else "remove the line"
+        advice = "the corrected line is not shown because it may hold a secret"
     return f"{rewrite.reason}; {advice}" if rewrite.reason else advice
 
 
@@ -458,20 +465,20 @@ def _explain_error(
     if variable in environment:
         file = f"environment variable {variable}"
         line = None
-    key = ".".join(str(p) for p in path) or None
+    key = ".".join(_format_name(part) for part in path) or None
     kind = detail["type"]
     code = "invalid-value"
     message = detail["msg"]
     hint = _field_hint(field, path)
     if kind == "extra_forbidden":
         code = "unknown-key"
-        message = f"unknown key {path[-1]!r}"
+        message = f"unknown key {_format_name(path[-1])!r}"
         hint = _unknown_key_hint(str(path[-1]), parent)
     elif kind == "missing":
         code = "missing-key"
         message = f"the key {path[-1]!r} is missing"
     elif kind == "value_error":
-        message = detail["msg"].removeprefix("Value error, ")
+        message = mask_quoted_input(detail["msg"].removeprefix("Value error, "), detail["input"])
     elif kind in {"literal_error", "enum"}:
         message = (
             f"{_format_input(detail)} is not allowed; allowed: {detail.get('ctx', {}).get('expected', '')}"
@@ -480,7 +487,7 @@ def _explain_error(
         message = "must be a list of tables"
         hint = f"begin each with the line [[{key}]], and give its name with the key name below that"
     elif _entry_path(detail["loc"]) != path:
-        message = f"the value of {detail['loc'][len(path)]!r} must be text"
+        message = f"the value of {_format_name(detail['loc'][len(path)])!r} must be text"
         hint = "put it in quotes"
     elif kind.endswith(("_type", "_parsing")):
         message = f"{_format_input(detail)} is not right here: {_reword_message(detail)}"
@@ -489,9 +496,14 @@ def _explain_error(
     return SettingsProblem(file, line, key, code, message, hint)
 
 
+def _format_name(name: str | int) -> str:
+    """Returns a key's name, or the mask if it may be a secret that was pasted there."""
+    return str(name) if isinstance(name, int) or is_plain_name(name) else MASK
+
+
 def _format_input(detail: ErrorDetails) -> str:
-    """Returns the ``repr`` of the rejected value, cut to 60 characters."""
-    shown = repr(detail["input"])
+    """Returns the ``repr`` of the rejected value as far as it is harmless, cut to 60 characters."""
+    shown = repr(mask_rejected(detail["input"]))
     return shown if len(shown) <= 60 else shown[:57] + "..."
 
 

@@ -146,4 +146,4 @@ def _check_docker_args(words: tuple[str, ...]) -> None:
             raise ValueError(f"docker_args: write the option and the value of {word!r} as two words")
         for option, reason in _RESERVED_OPTIONS.items():
             if re.fullmatch(option, word.partition("=")[0]):
-                raise ValueError(f"docker_args: leave out {word}: {reason}")
+                raise ValueError(f"docker_args: leave out {word.partition('=')[0]}: {reason}")

@@ -431,3 +431,15 @@ def test_a_script_that_needs_kvtierds_package_is_named(lab: ScriptLab, prefix: s
     meta = ON_HOST | {"python": f"{prefix}/bin/python", "version": "1.3.0"}
     lab.write(example("single-host-a2", {"meta": meta}))
     assert ("meta.sh runs the Python and MemCache of kvtierd's package" in lab.read("README.md")) == is_named
+
+
+def test_no_other_user_can_read_a_value_that_may_be_a_secret(lab):
+    settings = single_host(env={"ZZZ": "hush-one"}, args={"zzz": "hush-two"})
+    result = lab.write(merge(settings, {"meta": {"conf": {"ock.mmc.kv_events.tenant_id": "hush-three"}}}))
+    modes = {name: (lab.directory / name).stat().st_mode & 0o777 for name in result["files"]}
+    assert {name: mode for name, mode in modes.items() if "hush" in lab.read(name)} == {
+        "engine-qwen3.sh": 0o700,
+        "conf/mmc-meta.conf": 0o600,
+    }
+    assert modes["conf/mmc-local.conf"] == 0o644
+    assert "hush" not in str(result)

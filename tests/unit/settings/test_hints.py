@@ -8,6 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvtierd.settings import Settings, check_settings
+from kvtierd.settings.draft import SettingsDraft
 from kvtierd.settings.load import check_drop_in
 from kvtierd.settings.runtime_dir import find_runtime_dir
 from kvtierd.settings.schema import model_of
@@ -17,6 +18,7 @@ POOL = '[pool]\ndram = "1GiB"\n'
 NAMED = 'name = "a"\nplugin = "x"\n'
 ENGINE = f"{POOL}[[engine]]\n{NAMED}"
 ARGS, ENV = ENGINE + "[engine.args]\n", ENGINE + "[engine.env]\n"
+FREE_TABLES = ("[engine.args]\n", "[engine.env]\n", "[meta.conf]\n")
 STATIC = POOL + '[cluster]\nmode = "static"\nmaster = "a"\n'
 PEERS = 'peers = [{ name = "a", address = "10.0.0.1" }]\n'
 
@@ -32,11 +34,21 @@ def check(tmp_path_factory):
     return run
 
 
-def assert_hints_lead_to(check, typed, meant):
+def corrected_line(text, number):
+    draft = SettingsDraft(text)
+    draft.correct_syntax()
+    draft.correct_line(number)
+    return draft.rewrites[number].line
+
+
+def assert_hints_lead_to(check, typed, meant, *, is_all_shown=True):
     loaded, problems = check(typed)
     assert loaded is None
     lines = typed.split("\n")
     for problem in problems:
+        if "may hold a secret" in problem.hint and not is_all_shown:
+            lines[problem.line - 1] = corrected_line(typed, problem.line)
+            continue
         assert "write: " in problem.hint or problem.hint.endswith("remove the line"), problem
         lines[problem.line - 1] = problem.hint.partition("write: ")[2]
     loaded, problems = check("\n".join(lines))
@@ -94,7 +106,7 @@ def assert_hints_lead_to(check, typed, meant):
     ids=lambda text: text[-24:],
 )  # fmt: skip
 def test_the_suggested_lines_give_what_was_meant(check, above, typed, meant):
-    assert_hints_lead_to(check, above + typed, above + meant)
+    assert_hints_lead_to(check, above + typed, above + meant, is_all_shown=not above.endswith(FREE_TABLES))
 
 
 @pytest.mark.parametrize("example", sorted(Path("examples").glob("*.toml")), ids=str)

@@ -12,14 +12,23 @@ _SUB_TABLES = frozenset({"args", "env", "kv-transfer", "conf", "local_conf"})
 
 def format_settings_toml(settings: Mapping[str, Any]) -> str:
     """Returns the text of a settings file with these tables. Empty tables are left out."""
-    blocks: list[str] = []
+    # Only invalid settings have values outside tables.
+    loose = {name: value for name, value in settings.items() if value and not _holds_tables(value)}
+    blocks = [f"{_format_entry(name, value)}\n" for name, value in loose.items()]
     for name, value in settings.items():
+        if name in loose:
+            continue
         if isinstance(value, list):
             for table in value:
                 blocks += _format_table(f"[[{name}]]", name, table)
         elif value:
             blocks += _format_table(f"[{name}]", name, value)
     return "\n".join(blocks)
+
+
+def _holds_tables(value: Any) -> bool:
+    """Returns whether the value is a table or a list of tables."""
+    return all(isinstance(item, Mapping) for item in (value if isinstance(value, list) else [value]))
 
 
 def _format_table(header: str, path: str, table: Mapping[str, Any]) -> Iterator[str]:
