@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from kvtierd.base.docker_variables import read_env_options, split_off_env_options
 from kvtierd.base.secrets.redact import Redactor
 from kvtierd.engines.docker_run import make_mounts_strict
 from kvtierd.plain.commands import PlainCommand, PlainContainer, PlainNode, group_by_option
@@ -147,9 +148,13 @@ def _format_container_start(
             variables += ["-e", name]  # docker takes the value from its own environment
         else:
             variables += ["-e", f"{name}={value}"]
-    # The variables come first, so that those among the operator's options win.
+    options, env_options = split_off_env_options(container.options)
+    # These come last, so that the operator's win.
+    for name, given in read_env_options(env_options).items():
+        is_in_environment = given is None or words.export_if_secret(name, given)
+        variables += ["-e", name if is_in_environment else f"{name}={given}"]
     parts = [*_runuser_prefix(command), f"{quote(container.client)} run"]
-    parts += words.format_lines([*variables, *make_mounts_strict(container.options)])
+    parts += words.format_lines([*variables, *make_mounts_strict(options)])
     parts.append(quote(container.image))
     if inner_lines:
         yield "# The shell in the container puts these search paths before the image's own."
