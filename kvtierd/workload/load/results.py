@@ -48,8 +48,8 @@ class RunFiles:
                 code="load.output-taken",
             )
         self._write_result(result)
-        write_atomic(self.directory / REQUESTS_FILE, b"", mode=PRIVATE_MODE)
         try:
+            (self.directory / REQUESTS_FILE).touch(PRIVATE_MODE)
             self._requests = (self.directory / REQUESTS_FILE).open("w", encoding="utf-8")
         except OSError as error:
             raise StateError(

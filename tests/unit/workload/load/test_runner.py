@@ -450,11 +450,11 @@ def test_a_disk_that_is_full_at_the_end(tmp_path, monkeypatch):
 
     real, calls = results.write_atomic, []
 
-    def write_atomic(path, data):
+    def write_atomic(path, data, **options):
         calls.append(path)
         if len(calls) > 1:
             raise StateError(f"no space to write {path}", code="state.full")
-        real(path, data)
+        real(path, data, **options)
 
     monkeypatch.setattr(results, "write_atomic", write_atomic)
     result, problem = go(tmp_path, FakeOpenAi())
