@@ -138,21 +138,23 @@ def _format_container_start(
     command: PlainCommand, container: PlainContainer, words: _ShellWords
 ) -> Iterator[str]:
     """Yields the script's lines that exec ``docker run`` with the program. Secrets go to ``words``."""
-    variables = []
+    options, env_options = split_off_env_options(container.options)
     inner_lines = []
     for name, value in sorted(command.env.items()):
         if name in SEARCH_PATHS:
             escaped = re.sub(r'[\\"$`]', r"\\\g<0>", value)
             inner_lines.append(f'export {name}="{escaped}:${name}"')
-        elif words.export_if_secret(name, value):
-            variables += ["-e", name]  # docker takes the value from its own environment
+    own = {name: value for name, value in sorted(command.env.items()) if name not in SEARCH_PATHS}
+    variables = []
+    # With a name alone, docker takes the value from its own environment, which other users cannot read.
+    for name, given in (own | read_env_options(env_options)).items():
+        if given is None or words.export_if_secret(name, given):
+            variables += ["-e", name]
+        elif given in command.unit.hidden_values and _EXPORTABLE.fullmatch(name):
+            yield f"export {name}={quote(given)}"
+            variables += ["-e", name]
         else:
-            variables += ["-e", f"{name}={value}"]
-    options, env_options = split_off_env_options(container.options)
-    # These come last, so that the operator's win.
-    for name, given in read_env_options(env_options).items():
-        is_in_environment = given is None or words.export_if_secret(name, given)
-        variables += ["-e", name if is_in_environment else f"{name}={given}"]
+            variables += ["-e", f"{name}={given}"]
     parts = [*_runuser_prefix(command), f"{quote(container.client)} run"]
     parts += words.format_lines([*variables, *make_mounts_strict(options)])
     parts.append(quote(container.image))

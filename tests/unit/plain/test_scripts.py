@@ -156,8 +156,10 @@ def test_every_value_arrives_unchanged_on_the_host(lab):
 def test_every_value_arrives_unchanged_in_a_container(lab):
     path = "/a b'c\"d`echo e`$(echo f)\\"
     lab.write(single_host(env={"ODD": AWKWARD, "PYTHONPATH": path}, args={"chat-template": AWKWARD}))
-    container = read_docker_line(["docker", *lab.run("engine-qwen3")[0]])
-    assert f"ODD={AWKWARD}" in container.values("env")
+    docker_argv, docker_variables = lab.run("engine-qwen3")
+    container = read_docker_line(["docker", *docker_argv])
+    assert "ODD" in container.values("env")
+    assert docker_variables["ODD"] == AWKWARD
     command = [lab.root / "bin/python3" if word.endswith("/python3") else word for word in container.command]
     argv, variables = record(command, PYTHONPATH="/of/the/image")
     assert ("--chat-template", AWKWARD) in itertools.pairwise(argv)
@@ -210,6 +212,14 @@ def test_without_patches_the_pool_is_on_the_command_line(lab):
     assert "--kv-transfer-config" in lab.run("engine-qwen3")[0]
     assert not (lab.directory / "engines/qwen3/patches").exists()
     assert "no pool guard" in lab.read("README.md")
+
+
+def test_a_variable_that_may_be_a_secret_is_not_on_dockers_command_line(lab):
+    lab.write(single_host(env={"SITE_LICENCE": "hush-one"}, docker_args=["--env=DB_LOGIN=hush-two"]))
+    script = lab.read("engine-qwen3.sh")
+    assert "hush" not in script.partition("\nexec ")[2]
+    _, variables = lab.run("engine-qwen3")
+    assert (variables["SITE_LICENCE"], variables["DB_LOGIN"]) == ("hush-one", "hush-two")
 
 
 @pytest.mark.parametrize("runner", ["host", "docker"])
