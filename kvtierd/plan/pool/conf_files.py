@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any, Literal
 
 from kvtierd.errors import ConfError
+from kvtierd.mmc_conf.lookup import find_key_spec
 from kvtierd.mmc_conf.model import LocalConf, MetaConf
 from kvtierd.mmc_conf.render import render_local, render_meta
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments, eviction_thresholds
@@ -164,7 +165,7 @@ class MemcacheConf:
             # check_direct has already decided whether it may listen beyond loopback.
             exposed = is_direct_cluster(self.settings)
             text = render_meta(self.meta, version, allow_exposed=exposed)
-            files.append(self._file_in_conf_dir("mmc-meta.conf", text))
+            files.append(self._meta_file(text))
             # pool_holders gives holders the same file only if their configuration is the same, so any one can render it.
             holders_by_file = {h.file: h for h in pool_holders(self.pool, self.adjustments, self.ssd)}
             for name, holder in holders_by_file.items():
@@ -181,6 +182,14 @@ class MemcacheConf:
         except ConfError as error:
             remarks.refuse(error.stable_code, error.message, error.hint)
         return files
+
+    def _meta_file(self, content: str) -> FileSpec:
+        """Returns mmc-meta.conf. With a secret among the operator's keys, only the MetaService's user can read it."""
+        file = self._file_in_conf_dir("mmc-meta.conf", content)
+        specs = (find_key_spec("meta", name) for name in self.settings.meta.conf)
+        if any(spec is not None and spec.secret for spec in specs):
+            return file.model_copy(update={"mode": "0600", "user": self.settings.meta.user})
+        return file
 
     def _file_in_conf_dir(self, name: str, content: str) -> FileSpec:
         """Returns the specification of a file in the conf directory. Writes nothing."""

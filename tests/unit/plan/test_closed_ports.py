@@ -129,3 +129,9 @@ def test_a_peer_cannot_put_text_into_the_table():
 def test_each_node_of_a_host_has_a_table_of_its_own():
     assert table_name("/run/kvtierd") == "kvtierd"
     assert len({table_name(path) for path in ("/run/kvtierd", "/run/one", "/run/two")}) == 3
+
+
+@pytest.mark.parametrize(("conf", "mode"), [({}, "0644"), ({"ock.mmc.zmq.private_key": "k" * 40}, "0600")])
+def test_the_metaservices_file_is_private_if_it_has_a_secret(conf, mode):
+    _, node_plan = planned(meta={"conf": conf})
+    assert [file.mode for file in node_plan.files if file.path.endswith("mmc-meta.conf")] == [mode]
