@@ -58,7 +58,7 @@ class NodeSettings(Section):
         True,
         description="lets drivers mend known faults of an engine with the pool or the gateway, through files in its"
         " work directory; false: upstream's code runs unchanged, so vllm-ascend has the pool without its guard and can"
-        " answer wrongly",
+        " answer wrongly, and vLLM's key covers only some routes",
         examples=[False],
     )
 

@@ -260,11 +260,10 @@ async def _loopback_only_ports(context: CheckContext) -> dict[int, str]:
     "engine-api",
     title="Engine API authentication",
     why="vLLM and SGLang have no authentication by default, so an engine on 0.0.0.0 serves anyone who reaches it.",
-    fix='set host = "127.0.0.1" behind an authenticating proxy, or give the engine an API key in its environment or a'
-    " file",
+    fix="remove its host and put a gateway with a key in front, or give the engine an API key",
 )
 def check_engine_api(context: CheckContext) -> Outcome:
-    """Each engine listens on loopback or has an API key.
+    """Each engine listens on loopback, has an API key, or is behind a gateway's key.
 
     Gives only a note otherwise. Does not apply without an engine in the settings.
     """
@@ -276,7 +275,9 @@ def check_engine_api(context: CheckContext) -> Outcome:
         keyed = engine.api_key_file is not None or any(
             re.search(r"api[-_]?key", name, flags=re.IGNORECASE) for name in (*engine.args, *engine.env)
         )
-        if not _is_loopback(engine.host) and not keyed:
+        gateway = settings.gateway
+        is_closed = gateway is not None and gateway.api_key_file and gateway.model in {None, engine.model}
+        if not (_is_loopback(engine.host) or keyed or is_closed):
             outcomes.append(note(f"{engine.name} listens on {engine.host} and has no API key"))
     return worst(outcomes, ", ".join(f"{e.name} on {e.host}" for e in settings.engine))
 

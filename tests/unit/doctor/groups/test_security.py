@@ -77,7 +77,10 @@ def test_listeners_beyond_loopback(host, address, port, severity):
     assert host.find("security.listeners", settings='[node]\nseries = "emulated"\n').severity == severity
 
 
-@pytest.mark.parametrize(("line", "severity"), [("", "note"), ('api_key_file = "/etc/a.key"', "ok")])
+@pytest.mark.parametrize(
+    ("line", "severity"),
+    [("", "note"), ('api_key_file = "/etc/a.key"', "ok"), ('[gateway]\napi_key_file = "/etc/a.key"', "ok")],
+)
 def test_a_key_file_counts_as_an_engines_api_key(host, line, severity):
     engine = f'[[engine]]\nname = "a"\nplugin = "x"\nmodel = "/m"\nhost = "0.0.0.0"\n{line}\n'
     assert host.find("security.engine-api", settings=engine).severity == severity
