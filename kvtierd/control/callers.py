@@ -21,6 +21,12 @@ log = structlog.get_logger(__name__)
 SO_PEERPIDFD = 77  # Linux 6.5; Python has no name for it
 
 
+def read_caller(link: socket.socket) -> tuple[int, int]:
+    """Returns the pid and uid of the process that has connected."""
+    pid, uid, _ = struct.unpack("3i", link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    return pid, uid
+
+
 async def is_operator(link: socket.socket, runtime: Path) -> bool:
     """Returns whether the caller is alive, and neither a unit's process nor a helper run as a unit's user.
 
@@ -30,7 +36,7 @@ async def is_operator(link: socket.socket, runtime: Path) -> bool:
         link: The daemon's end of the connection.
         runtime: The daemon's runtime directory.
     """
-    pid, uid, _ = struct.unpack("3i", link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    pid, uid = read_caller(link)
     if pid == 0:  # the daemon and its units are in a container, and the caller is outside
         return True
     ancestors = procfs.ancestors(pid)

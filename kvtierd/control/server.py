@@ -8,7 +8,7 @@ import grp
 import os
 import shutil
 import socket
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -17,11 +17,13 @@ from grpc_health.v1 import _async as health_async
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvtierd.base.accounts import OPERATORS_GROUP
-from kvtierd.control.callers import is_operator
+from kvtierd.control.callers import is_operator, read_caller
 from kvtierd.control.handlers import SERVICE, Context, Handler, abort, grpc_service
 from kvtierd.control.proxy import ControlProxy
 from kvtierd.control.wire import CHANNEL_OPTIONS, MAX_SOCKET_PATH_BYTES
 from kvtierd.errors import KvtierError, StateError
+
+AdmitOperator = Callable[[int], Awaitable[None]]
 
 
 class _RefusingHandler(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # generic for mypy only
@@ -42,9 +44,15 @@ class _RefusingHandler(grpc.GenericRpcHandler):  # type: ignore[type-arg]  # gen
 
 
 class ControlServer:
-    """Serves ``handlers`` at ``path`` until closed, but not the processes of its units."""
+    """Serves ``handlers`` at ``path`` until closed, but not the processes of its units.
 
-    def __init__(self, handlers: Mapping[str, Handler], path: Path) -> None:
+    ``admit_operator`` is awaited with each operator's uid before the first call.
+    """
+
+    def __init__(
+        self, handlers: Mapping[str, Handler], path: Path, admit_operator: AdmitOperator | None = None
+    ) -> None:
+        self._admit_operator = admit_operator
         self._path = path
         self._proxy = ControlProxy(self._choose_server_socket)
         # Socket paths have a length limit, so those of the gRPC servers are no longer than the public one.
@@ -101,7 +109,12 @@ class ControlServer:
 
     async def _choose_server_socket(self, link: socket.socket) -> Path:
         """Returns the socket of the real server for an operator, and of the refusing server for anybody else."""
-        return self._private_dir / ("all" if await is_operator(link, self._path.parent) else "none")
+        _, uid = read_caller(link)
+        if not await is_operator(link, self._path.parent):
+            return self._private_dir / "none"
+        if self._admit_operator is not None:
+            await self._admit_operator(uid)
+        return self._private_dir / "all"
 
     def _remove_stale_socket(self) -> None:
         """Removes the socket that a killed daemon left behind. Raises ``StateError`` if a process answers there.

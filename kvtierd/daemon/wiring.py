@@ -336,7 +336,7 @@ class Wiring:
     async def open_control_socket(self) -> None:
         """Starts to serve the verbs, and returns. Raises ``StateError``."""
         self._control_server = self.node.access.control_server(
-            self.handlers, self.node.runtime_dir / SOCKET_NAME
+            self.handlers, self.node.runtime_dir / SOCKET_NAME, self.port_filter.admit_operator
         )
         await self._control_server.start()
 

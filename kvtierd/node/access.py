@@ -11,7 +11,7 @@ import grpc
 
 from kvtierd.cluster.certificates.tls import GrpcApi
 from kvtierd.control.handlers import Handler
-from kvtierd.control.server import ControlServer
+from kvtierd.control.server import AdmitOperator, ControlServer
 from kvtierd.host.view import HostView
 from kvtierd.plugins import PluginSet, load_plugins
 
@@ -35,7 +35,7 @@ class HostAccess:
     view: HostView = dataclasses.field(default_factory=HostView)
     load_plugins: Callable[[], PluginSet] = load_plugins
     grpc_api: GrpcApi = grpc.aio
-    control_server: Callable[[Mapping[str, Handler], Path], ControlServer] = ControlServer
+    control_server: Callable[[Mapping[str, Handler], Path, AdmitOperator], ControlServer] = ControlServer
     rng: random.Random = dataclasses.field(default_factory=random.Random)
     checks_before_starts: bool = True
     filters_ports: bool = True

@@ -42,9 +42,6 @@ def test_an_images_user_and_an_operator_are_admitted_and_a_colleague_is_not(host
     host.run("usermod", "--append", "--groups", "kvtierd", "colleague")
     try:
         host.until(lambda: open_ports(host, "colleague") == list(POOL_PORTS))
-        assert "from L3" in host.run(
-            "runuser", "--user", "colleague", "--", "kvtierctl", "verify", "qwen3", "--yes"
-        )
     finally:
         host.run("userdel", "colleague")
 
@@ -78,6 +75,20 @@ def test_the_table_lives_beside_other_firewalls_and_goes_with_the_package(boot):
     assert serves_nobody()
     ours = host.run("nft", "--stateless", "list", "table", "inet", "kvtierd")
     assert host.run("nft", "--stateless", "list", "ruleset").replace(ours, "") == theirs
+
+    # A member whom the host's directory does not list.
+    unlisted = (
+        "setpriv",
+        "--reuid=4711",
+        "--regid=4711",
+        "--groups=kvtierd",
+        "env",
+        "--chdir=/",
+        "HOME=/tmp",
+    )
+    assert "from L3" in host.run(*unlisted, "kvtierctl", "verify", "qwen3", "--yes")
+    host.run(*unlisted, "/usr/bin/python3", "-c", CONNECT, "8000")
+    assert open_ports(host, "nobody") == []
 
     host.shell("firewall-cmd --reload; systemctl restart docker")
     host.until_ready()

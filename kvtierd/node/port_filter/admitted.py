@@ -19,6 +19,7 @@ from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
 LOOKUP_SECONDS = 3.0  # then the last answers serve, so that a directory that hangs delays no start for long
+CALLER_SECONDS = 3600.0  # longer than a run of verify
 ADDRESS_SECONDS = 10.0  # between two looks at this host's addresses, and two tries of a peer's name
 
 
@@ -39,12 +40,18 @@ class AdmittedParties:
         self.own_addresses: tuple[str, ...] = ()
         self._addresses_by_name: dict[str, tuple[str, ...]] = {}
         self._next_addresses_seconds = 0.0
+        self._callers: dict[int, float] = {}  # until when, by uid
 
     @property
     def unit_uids(self) -> frozenset[int]:
-        """kvtierd's accounts, with those in the containers."""
+        """kvtierd's accounts, with those in the containers and the recent callers."""
         containers = self._store.record.containers.values()
-        return self.accounts.uids.union(*(container.uids for container in containers))
+        callers = (uid for uid, until in self._callers.items() if monotonic_seconds() < until)
+        return self.accounts.uids.union(callers, *(container.uids for container in containers))
+
+    def add_caller(self, uid: int) -> None:
+        """Admits an operator who has used the control socket: a directory may not list all members of a group."""
+        self._callers[uid] = monotonic_seconds() + CALLER_SECONDS
 
     def peer_addresses(self) -> dict[str, set[str]]:
         """Returns each peer's IP addresses: those of the settings, and those that it has named itself."""

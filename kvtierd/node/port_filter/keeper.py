@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.files import is_file_up_to_date, write_atomic
-from kvtierd.base.tasks import Job, suppress_and_log, write_in_thread
+from kvtierd.base.tasks import Job, run_shielded, suppress_and_log, write_in_thread
 from kvtierd.base.wording import join_names, unit_name
 from kvtierd.endpoint.connect.accounts import ACCOUNTS_FILE_NAME, PoolAccounts
 from kvtierd.errors import KvtierError
@@ -38,6 +38,7 @@ from kvtierd.units.unit_state import UnitState
 
 CHECK_SECONDS = 0.4  # less than a round, so that each round checks once
 RETRY_SECONDS = 10.0
+QUICK_TRIES = 3  # a round apart, so that one slow answer of nft sends no engine to loopback
 _AT_REST = frozenset({UnitState.STOPPED, UnitState.FAILED})
 
 
@@ -65,6 +66,7 @@ class PortFilter:
         self._rules: FilterRules | None = None  # those of that table
         self._updated_plan: NodePlan | None = None
         self._may_have_table = True  # that of an earlier daemon
+        self._failed_tries = 0
         self.failure = ""
 
     # -- the daemon's calls
@@ -94,6 +96,13 @@ class PortFilter:
                     "save the closed ports", KvtierError
                 ):  # a full disk has its own problem
                     await write_in_thread(self._store.save)
+
+    async def admit_operator(self, uid: int) -> None:
+        """Lets a caller of the control socket reach the closed ports, as verify and doctor do next."""
+        is_new = uid not in self._admitted.unit_uids
+        self._admitted.add_caller(uid)
+        if is_new:
+            await run_shielded("admit an operator to the closed ports", self.update())
 
     def why_not_start(self, spec: UnitSpec) -> str | None:
         """Returns why an engine that would leave loopback must wait, or ``None``.
@@ -249,7 +258,8 @@ class PortFilter:
         self._table = table
         self._set_failure(await run_nft(self._node.access.view, table.commands))
         # A table that can be seen is restored at once, however often it is removed.
-        self._next_install_seconds = 0.0 if is_in_force(table) else monotonic_seconds() + RETRY_SECONDS
+        tries_again_soon = is_in_force(table) or 0 < self._failed_tries < QUICK_TRIES
+        self._next_install_seconds = 0.0 if tries_again_soon else monotonic_seconds() + RETRY_SECONDS
         if was_removed and not self.failure:
             text = f"the table inet {self._name} had been removed, as by nft flush ruleset, and is back"
             self._node.events.add("warning", "filter.restored", text)
@@ -266,13 +276,15 @@ class PortFilter:
         is_emulated = self._node.plan is not None and self._node.plan.emulated
         is_new = bool(failure) and not self.failure
         self.failure = failure
+        self._failed_tries = self._failed_tries + 1 if failure else 0
         if is_new and not is_emulated:
             self._node.events.add("error", "filter.failed", self._describe_failure())
 
     def _replan_if_needed(self, plan: NodePlan) -> None:
         """Has the engines without ``host`` planned on loopback while the table cannot be installed, and only then."""
         node = self._node
-        wanted = bool(self.failure and engines_for_peers(node.settings, plan.node))
+        is_missing = self._failed_tries >= QUICK_TRIES or (bool(self.failure) and node.adjusted.lacks_filter)
+        wanted = is_missing and bool(engines_for_peers(node.settings, plan.node))
         is_due = node.plan_state.is_accepted and monotonic_seconds() >= self._next_replan_seconds
         if wanted != node.adjusted.lacks_filter and is_due and self._has_units():
             self._replan_job.start(self._replan, lacks_filter=wanted)

@@ -17,7 +17,7 @@ from kvtierd.plan.network.closed_ports import ClosedPort
 from kvtierd.settings.model import PathsSettings
 
 DISCARD_PORT = 9
-_OTHER_PACKETS = "tcp flags & (syn | ack) != syn accept"
+_OTHER_PACKETS = ("tcp flags & (syn | ack) != syn accept", "meta l4proto != tcp accept")
 _REJECT = "reject with tcp reset"
 
 
@@ -84,7 +84,7 @@ def _render_chain(hook: str, rules: Iterable[str]) -> str:
 def _outgoing_rules(rules: FilterRules) -> Iterator[str]:
     """Yields the rules that keep this host's other accounts from the closed ports, here and on the peers."""
     verdict = "drop" if rules.drops else _REJECT
-    yield _OTHER_PACKETS
+    yield from _OTHER_PACKETS
     yield f"meta skuid {_render_set(sorted(rules.uids))} accept"
     if rules.gid is not None:
         yield f"meta skgid {rules.gid} accept"
@@ -100,7 +100,7 @@ def _incoming_rules(rules: FilterRules) -> Iterator[str]:
     ports = [port for port in rules.ports if port.to_hosts and not is_loopback(port.address)]
     if not ports:
         return
-    yield _OTHER_PACKETS
+    yield from _OTHER_PACKETS
     yield 'iifname "lo" accept'
     peers = {address for addresses in rules.peer_addresses.values() for address in addresses}
     yield from (f"{source} accept" for _, source in _match_addresses("saddr", peers))

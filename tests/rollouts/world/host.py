@@ -143,7 +143,7 @@ class Host:
             view=HostView(self.directory / "root", system),
             load_plugins=lambda: plugins,
             grpc_api=grpc_api,
-            control_server=lambda handlers, _path: ControlSocket(grpc_api, handlers),
+            control_server=lambda handlers, *_: ControlSocket(grpc_api, handlers),
             rng=random.Random(self.world.noise.random()),
             checks_before_starts=False,
             filters_ports=False,
