@@ -171,7 +171,7 @@ def test_a_full_restart_brings_the_new_ceilings_and_the_size_that_waited(lab):
     lab.wait_well()
     wait_until(lambda: capacity_mib(lab) == 288, 30, lab.told)
     assert hits(lab, "b", "c")
-    assert not [note for name in "abc" for note in lab[name].status().notes]
+    assert not [note for name in "abc" for note in lab[name].notes()]
 
 
 @pytest.mark.release

@@ -52,7 +52,7 @@ def test_an_upgrade_restarts_nothing_and_the_old_client_works(node, version):
     status = node.status()
     assert node.unit_pids() == node.started_as
     assert not any(unit.stale for unit in status.units)
-    notes = [note for note in status.notes if RESTART_ENDPOINT not in note]
+    notes = [note for note in node.notes() if RESTART_ENDPOINT not in note]
     if version in BEFORE_0_3:
         ceilings, upgrade = notes
         assert "16 ranks of up to 32 MiB; after a full restart" in ceilings

@@ -61,7 +61,7 @@ def test_a_healthy_engine_is_proved_and_its_probes_are_no_traffic():
             node.stop_daemon()
             node.start_daemon()
             node.wait_ready()
-        assert node.status().notes == []
+        assert node.notes() == []
         assert json.loads(kvtierctl(node, "verify", "ref", "--json"))["ok"], "it still counts as unused"
 
 
@@ -90,12 +90,12 @@ def test_wrong_hits_cost_the_pool_until_an_operator_overrules(tmp_path, l3_switc
         kvtierctl(node, "l3", "attach", "ref")
         wait_until(lambda: verdict(node) == "overruled" and not node.status().problems, 90, node.describe)
         node.wait_ready()
-        assert "by an operator's word" in str(node.status().notes)
+        assert "by an operator's word" in str(node.notes())
         assert "wrong-text" in kvtierctl(node, "verify", "ref", "--yes", code=1)
 
         (tmp_path / "wrong").unlink()
         node.restart_engine()
-        assert (verdict(node), node.status().notes) == ("right", [])
+        assert (verdict(node), node.notes()) == ("right", [])
 
 
 @pytest.mark.cluster
@@ -144,7 +144,7 @@ def test_verify_does_not_call_a_wrong_l1_working_once_the_pool_is_gone(tmp_path)
 def test_probes_that_end_an_engine_do_not_keep_it_down(tmp_path):
     ending = {"engine": {"ref": {"env": {"END_AT_LOAD": "1"}}}}
     with RealNode(TINY, wrong_engine(tmp_path / "wrong"), ending, wait=False) as node:
-        wait_until(lambda: "have ended during the proof" in str(node.status().notes), 90, node.describe)
+        wait_until(lambda: "have ended during the proof" in str(node.notes()), 90, node.describe)
         assert node.unit("engine-ref").automatic_restarts == 2
         assert ask(node).text
 

@@ -54,4 +54,4 @@ def test_blocks_are_shared_by_weights_not_by_path(tmp_path):
         assert ask("ref") == (legal, True)  # it keeps the keys of the weights that it has loaded
         node.restart_engine()
         assert ask("ref") == (medical, True)
-        assert list(node.status().notes) == []
+        assert node.notes() == []

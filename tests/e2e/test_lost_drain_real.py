@@ -21,9 +21,9 @@ def test_the_drain_of_a_killed_daemon_is_shown_and_ends_soon():
         node.stop_daemon(signal.SIGKILL)
         assert purge.result().returncode != 0
         node.start_daemon()
-        wait_until(lambda: "lookups miss" in str(node.status().notes), 30, node.describe)
+        wait_until(lambda: "lookups miss" in str(node.notes()), 30, node.describe)
 
-        wait_until(lambda: not node.status().notes, what=node.describe, limit_seconds=EXPIRY_SECONDS + 5)
+        wait_until(lambda: not node.notes(), what=node.describe, limit_seconds=EXPIRY_SECONDS + 5)
         hits = endpoint_status(node)["totals"]["lookup_hits"]
         ask(node, "another prompt, which is saved after the drain " * 20)
         node.restart_engine()

@@ -62,7 +62,7 @@ def test_holders_change_their_size_and_an_old_pool_waits_for_a_full_restart():
         kvtierctl(node, "stop", "--all")
         kvtierctl(node, "start", "--all")
         wait_for_capacity(node, 160)
-        assert not node.status().notes
+        assert not node.notes()
 
         before = pids(node)
         set_dram(node, 96)

@@ -99,8 +99,8 @@ def test_an_apply_is_a_note_until_it_is_done_also_when_the_daemon_is_killed():
         node.stop_daemon(signal.SIGKILL)
         node.start_daemon()
         wait_for_workers(node, 1)
-        assert any("under way" in note for note in node.status().notes)
-        wait_until(lambda: not node.status().notes, 180, "the restarts are done")
+        assert any("under way" in note for note in node.notes())
+        wait_until(lambda: not node.notes(), 180, "the restarts are done")
         wait_for_workers(node, 2)
         change = 'engine.ref.env.CHANGED: (not set) -> "1"'
         assert change in said

@@ -159,6 +159,10 @@ class RealNode(DemoNode):
         unit = self.unit(name)
         return unit.pid if unit is not None else 0
 
+    def notes(self) -> list[str]:
+        """Returns the notes of ``status``, but for that of a missing packet filter, which depends on the machine."""
+        return [note for note in self.status().notes if "the packet filter cannot be installed" not in note]
+
     def log(self) -> str:
         return self._log.read_text(errors="replace")
 

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.slow
 A, B = "kvtier-engine-a", "kvtier-engine-b"
 ENGINES = "".join(
     f'[[engine]]\nname = "{name}"\nplugin = "refengine"\nmodel = "/weights/{name}"\nport = {port}\n'
-    f'env = {{ X = "{name}1", HF_TOKEN = "hunter-{name}" }}\n'
+    f'env = {{ X_MODE = "{name}1", HF_TOKEN = "hunter-{name}" }}\n'
     for name, port in (("a", 18001), ("b", 18002))
 )
 
@@ -91,7 +91,7 @@ async def test_the_old_value_is_the_one_that_each_engine_runs_with(lab):
     lab.start(A)
     lab.edit('2", HF', '3", HF')
     await lab.reload()
-    assert await lab.changed() == ['engine.a.env.X: "a2" -> "a3"', 'engine.b.env.X: "b1" -> "b3"']
+    assert await lab.changed() == ['engine.a.env.X_MODE: "a2" -> "a3"', 'engine.b.env.X_MODE: "b1" -> "b3"']
     assert "kept in the pool" in await lab.dry_run()
 
 
@@ -99,7 +99,7 @@ async def test_a_change_that_is_taken_back_before_its_restart_is_named_once(lab)
     lab.edit('"a1"', '"a2"')
     await lab.reload()
     lab.edit('"a2"', '"a1"')
-    assert await lab.changed() == ['engine.a.env.X: "a2" -> "a1"']
+    assert await lab.changed() == ['engine.a.env.X_MODE: "a2" -> "a1"']
     await lab.reload()
     assert await lab.changed() == []
 
@@ -154,7 +154,7 @@ async def test_a_halted_restart_is_not_said_to_be_under_way(lab):
     lab.edit('"a1"', '"a2"')
     assert f"held back         {A}: it failed on b" in await lab.dry_run()
     lines = outcome_lines(await lab.applier.reload(True), "unit restarting")
-    assert lines == [Mentions("engine.a.env.X"), Mentions("held back", "it failed on b")]
+    assert lines == [Mentions("engine.a.env.X_MODE"), Mentions("held back", "it failed on b")]
 
 
 async def test_the_announced_reason_for_a_halt_is_not_repeated(lab):
