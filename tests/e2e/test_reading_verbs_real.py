@@ -149,7 +149,7 @@ def appended(node, text):
 
 
 def unparsed(node):
-    """Adds a line that is not TOML, and that the error quotes with its correction. Yields the line's number."""
+    """Adds a line that is not TOML. Yields the line's number."""
     return appended(node, f"[engine.env]\nGREETING = {UNPARSED}\n")
 
 
@@ -249,7 +249,7 @@ def test_an_engine_that_keeps_crashing_then_no_daemon_then_no_settings_either(no
     with unparsed(node) as line:
         with pytest.raises(KvtierError):
             node.client.reload(restart_changed=False)
-        assert UNPARSED in str(node.status()), "the control: the daemon's error quotes the file"
+        assert UNPARSED not in str(node.status())
         reading = Reading(node, codes | {"plan": 1})
         assert f"kvtierd.toml:{line}" in reading.files["status.json"]
         node.stop_daemon()
