@@ -7,6 +7,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 BLOCK = re.compile(r"(?ms)^(<!-- sample: ([\w-]+) -->\n```console\n)(.*?)^```$")
 # Ids, times, sizes and rates differ from run to run, and the columns' widths with them.
+# The tests' nodes may not change the machine's firewall.
+_FILTER_NOTE = re.compile(r"note: every account of this host .*?keeps\s+trying\n?", re.DOTALL)
 _FIGURE = re.compile(r"(?<![\w-])\d[\d.:%hms-]*(?: [KMG]?i?B\b| m?s\b)?|(?<= )[-?](?=\s)")
 
 
@@ -28,6 +30,7 @@ def samples_named(name):
 
 
 def _transcript(command, output):
+    output = _FILTER_NOTE.sub("", output)
     return f"$ kvtierctl {command}\n{output.rstrip()}\n"
 
 
