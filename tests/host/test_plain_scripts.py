@@ -58,7 +58,7 @@ def test_the_scripts_serve_a_hit_after_kvtierd_is_removed(boot, placement):
     host.run("kvtierctl", "plan", "--scripts", "/opt/plain")
 
     # kvtierd finds this variable at each start. The script has it written out, and so has what import returns.
-    host.write("/etc/kvtierd/kvtierd.toml", f'{SETTINGS}LD_PRELOAD = "{JEMALLOC}"\n')
+    host.write("/etc/kvtierd/kvtierd.toml", f'{SETTINGS}[engine.env]\nLD_PRELOAD = "{JEMALLOC}"\n')
     planned = plan_engine(host)
     host.write("/etc/kvtierd/kvtierd.toml", host.json("import", "/opt/plain/engine-qwen3.sh")["settings"])
     assert plan_engine(host) == planned
