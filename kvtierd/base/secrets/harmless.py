@@ -64,6 +64,7 @@ _FORM_BY_NAME: Final = (
         r"proxy | urls? | endpoints?",
         rf"(?=.*[.:]|localhost){_ORIGIN}(?>(?:,[ ]?{_ORIGIN})*)",
     ),
+    (r"log-for-endpoints", rf"{_PATH}(?>(?:,{_PATH})*)"),  # vLLM's routes
     (r"host | addr | address", rf"(?=.*[.:]|localhost){_ORIGIN}"),
 )
 _NAMED_FORMS: Final = [
