@@ -14,6 +14,7 @@ from kvtierd.base.secrets.redact import Redactor, redact
         ("PYTORCH_NPU_ALLOC_CONF", "expandable_segments:True"), ("VLLM_WORKER_MULTIPROC_METHOD", "spawn"),
         ("LD_LIBRARY_PATH", "/ops/lib:$LD_LIBRARY_PATH"), ("ASCEND_MF_STORE_URL", "tcp://host-a:24667"),
         ("https_proxy", "http://proxy.example:3128"), ("no_proxy", "localhost,127.0.0.1,.example.org"),
+        ("disable-access-log-for-endpoints", "/health,/metrics"),
         ("max-model-len", 131072), ("served-model-name", "deepseek"), ("cudagraph_mode", "FULL_DECODE_ONLY"),
         ("hicache-storage-prefetch-policy", "wait_complete"), ("api_key_file", "/keys/chat.key"),
     ],
