@@ -9,10 +9,11 @@ import dataclasses
 import enum
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 
+from kvtierd.base.problems import Problem
 from kvtierd.base.tasks import survive_errors
 from kvtierd.plan.model import NodePlan
 
-Lines = Callable[[], Iterable[str]]  # empty lines are left out
+Lines = Callable[[], Iterable[str | Problem]]  # empty lines are left out
 
 
 class Topic(enum.IntEnum):
@@ -174,7 +175,7 @@ class ComponentTable:
         for component in sorted(self.components, key=lambda component: component.topic):
             if source := source_of(component):
                 with survive_errors(f"list the {what} of {component.name}"):
-                    lines += filter(None, source())
+                    lines += [line.text if isinstance(line, Problem) else line for line in source() if line]
         return lines
 
     # -- the shutdown
