@@ -224,7 +224,7 @@ def waiting_restart_notes(node: Node, units: Container[str] | None = None) -> li
     return [f"the restart of {r.unit} waits: {r.detail}" for r in shown]
 
 
-def pause_problems(node: Node) -> list[str]:
+def pause_notes(node: Node) -> list[str]:
     """Returns one line with the operator's reason if the node is paused, else no line."""
     # ``paused`` is the operator's reason, and "" is a pause without one.
     if node.paused is None:

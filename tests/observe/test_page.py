@@ -193,7 +193,7 @@ async def test_a_cluster_in_trouble_with_two_models(tmp_path, width):
     peers.peers[2].problem, peers.peers[3].version = "there is no route to it", "0.2.0"
     del summaries["n3"]
     summaries["n2"].engines_ready, summaries["n2"].pool_bytes = 1, 0
-    summaries["n2"].problems.append("engine-b has failed for good: " + "/a/long/path" * 12)
+    summaries["n2"].problems.add(message="engine-b has failed for good: " + "/a/long/path" * 12)
     listed = workers(
         ("code", "decode", "kvtier-engine-b", "n2", "out", "it has failed"),
         ("code", "prefill", "kvtier-engine-b", "n1", "in"),
@@ -211,7 +211,7 @@ async def test_a_cluster_in_trouble_with_two_models(tmp_path, width):
             await page.screenshot()
         )
         assert await page.texts("#well:not([hidden]), #problems li") == [
-            f"n2: {summaries['n2'].problems[0]}",
+            f"n2: {summaries['n2'].problems[0].message}",
             "n3: there is no route to it",
             "n4: kvtierd 0.2.0 is too old to tell its status; run kvtierctl status there",
             "the gateway has no engine for code",

@@ -9,6 +9,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, TypeVar
 
+from kvtierd.base.problems import ProblemKind
 from kvtierd.cluster.election.messages import (
     AnyMessage,
     EpochAnswer,
@@ -81,6 +82,11 @@ LARGE_CLUSTER_KEEPALIVE_SECONDS = 3.0
 HEARTBEAT_SECONDS = 20.0
 # Must stay well above ``HEARTBEAT_SECONDS``, or a healthy stream without changes counts as silent.
 SILENCE_SECONDS = 50.0  # after this the stream is given up
+
+PEER_PROBLEM = ProblemKind(
+    "cluster.peer-problem", "A node of the previous release reports a problem without a code."
+)
+PROBLEM_TEXTS = ("code", "message", "cause", "hint", "unit", "subject")
 
 
 def _milliseconds(seconds: float) -> int:
@@ -659,10 +665,23 @@ def _share_from_wire(wire: pb.EngineShare) -> EngineShare:
     )
 
 
+# -- summaries
+
+
 def validate_summary(wire: pb.NodeSummary) -> pb.NodeSummary:
-    """Returns a node's summary unchanged, or raises ``ClusterError`` (``cluster.malformed``)."""
+    """Returns a node's summary, or raises ``ClusterError`` (``cluster.malformed``).
+
+    Problems that came only as lines get records.
+    """
+    for line in validate_count("problems", wire.problem_lines, MAX_PROBLEMS):
+        validate_text("problem", line)
+    if not wire.problems:
+        wire.problems.extend(
+            pb.NodeSummary.Problem(code=PEER_PROBLEM.code, message=line) for line in wire.problem_lines
+        )
     for problem in validate_count("problems", wire.problems, MAX_PROBLEMS):
-        validate_text("problem", problem)
+        for name in PROBLEM_TEXTS:
+            validate_text(f"a problem's {name}", getattr(problem, name))
     for note in validate_count("notes", wire.notes, MAX_PROBLEMS):
         validate_text("note", note)
     for engine in validate_count("engines", wire.engines, MAX_ENGINES):

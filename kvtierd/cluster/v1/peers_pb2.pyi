@@ -571,7 +571,24 @@ class HelloReply(_message.Message):
     def __init__(self, facts: _Optional[_Union[NodeFacts, _Mapping]] = ..., view: _Optional[_Union[View, _Mapping]] = ..., received_unix_seconds: _Optional[float] = ..., sent_unix_seconds: _Optional[float] = ..., summary: _Optional[_Union[NodeSummary, _Mapping]] = ...) -> None: ...
 
 class NodeSummary(_message.Message):
-    __slots__ = ("engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes", "tiers", "problems", "notes", "stopped", "engines", "emulated", "gateway_traffic", "engine_traffic")
+    __slots__ = ("engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes", "tiers", "problems", "problem_lines", "notes", "stopped", "engines", "emulated", "gateway_traffic", "engine_traffic")
+    class Problem(_message.Message):
+        __slots__ = ("code", "message", "cause", "hint", "unit", "subject", "is_cluster_wide")
+        CODE_FIELD_NUMBER: _ClassVar[int]
+        MESSAGE_FIELD_NUMBER: _ClassVar[int]
+        CAUSE_FIELD_NUMBER: _ClassVar[int]
+        HINT_FIELD_NUMBER: _ClassVar[int]
+        UNIT_FIELD_NUMBER: _ClassVar[int]
+        SUBJECT_FIELD_NUMBER: _ClassVar[int]
+        IS_CLUSTER_WIDE_FIELD_NUMBER: _ClassVar[int]
+        code: str
+        message: str
+        cause: str
+        hint: str
+        unit: str
+        subject: str
+        is_cluster_wide: bool
+        def __init__(self, code: _Optional[str] = ..., message: _Optional[str] = ..., cause: _Optional[str] = ..., hint: _Optional[str] = ..., unit: _Optional[str] = ..., subject: _Optional[str] = ..., is_cluster_wide: _Optional[bool] = ...) -> None: ...
     class RunningEngine(_message.Message):
         __slots__ = ("unit", "model", "role", "weights", "weights_digest", "image", "options", "image_digest")
         class OptionsEntry(_message.Message):
@@ -617,6 +634,7 @@ class NodeSummary(_message.Message):
     PLANNED_POOL_BYTES_FIELD_NUMBER: _ClassVar[int]
     TIERS_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_LINES_FIELD_NUMBER: _ClassVar[int]
     NOTES_FIELD_NUMBER: _ClassVar[int]
     STOPPED_FIELD_NUMBER: _ClassVar[int]
     ENGINES_FIELD_NUMBER: _ClassVar[int]
@@ -628,14 +646,15 @@ class NodeSummary(_message.Message):
     pool_bytes: int
     planned_pool_bytes: int
     tiers: _containers.RepeatedCompositeFieldContainer[NodeSummary.TierCounts]
-    problems: _containers.RepeatedScalarFieldContainer[str]
+    problems: _containers.RepeatedCompositeFieldContainer[NodeSummary.Problem]
+    problem_lines: _containers.RepeatedScalarFieldContainer[str]
     notes: _containers.RepeatedScalarFieldContainer[str]
     stopped: bool
     engines: _containers.RepeatedCompositeFieldContainer[NodeSummary.RunningEngine]
     emulated: bool
     gateway_traffic: Traffic
     engine_traffic: Traffic
-    def __init__(self, engines_ready: _Optional[int] = ..., engines_planned: _Optional[int] = ..., pool_bytes: _Optional[int] = ..., planned_pool_bytes: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[NodeSummary.TierCounts, _Mapping]]] = ..., problems: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., stopped: _Optional[bool] = ..., engines: _Optional[_Iterable[_Union[NodeSummary.RunningEngine, _Mapping]]] = ..., emulated: _Optional[bool] = ..., gateway_traffic: _Optional[_Union[Traffic, _Mapping]] = ..., engine_traffic: _Optional[_Union[Traffic, _Mapping]] = ...) -> None: ...
+    def __init__(self, engines_ready: _Optional[int] = ..., engines_planned: _Optional[int] = ..., pool_bytes: _Optional[int] = ..., planned_pool_bytes: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[NodeSummary.TierCounts, _Mapping]]] = ..., problems: _Optional[_Iterable[_Union[NodeSummary.Problem, _Mapping]]] = ..., problem_lines: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., stopped: _Optional[bool] = ..., engines: _Optional[_Iterable[_Union[NodeSummary.RunningEngine, _Mapping]]] = ..., emulated: _Optional[bool] = ..., gateway_traffic: _Optional[_Union[Traffic, _Mapping]] = ..., engine_traffic: _Optional[_Union[Traffic, _Mapping]] = ...) -> None: ...
 
 class TakeOverRequest(_message.Message):
     __slots__ = ("cluster", "sender", "epoch")

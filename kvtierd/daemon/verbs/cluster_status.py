@@ -6,8 +6,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from kvtierd import __version__
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
+from kvtierd.base.problems import Problem
 from kvtierd.base.tasks import Job
-from kvtierd.cluster.peers.events import sanitize_line
+from kvtierd.cluster.peers.summary import add_problems, problems_of, to_short_line
 from kvtierd.cluster.peers.wire import MAX_ENGINES, MAX_MESSAGE_BYTES, MAX_PROBLEMS
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
 from kvtierd.control.handlers import verb
@@ -23,7 +24,6 @@ from kvtierd.traffic.figures import model_rows
 from kvtierd.units.views import UnitView
 
 ASK_SECONDS = 8.0  # for all nodes together
-MAX_LINE_CHARS = 500
 MAX_SUMMARY_BYTES = MAX_MESSAGE_BYTES // 2  # the heartbeat that carries it needs the rest
 
 
@@ -77,7 +77,7 @@ class ClusterStatusVerbs:
         # Outside a cluster no node is listed, so this one is added, without a role.
         if not peers.peers:
             peers.peers.add(name=membership.name, this_node=True, voter=True, version=__version__)
-            local_summary.problems.extend(peers.problems)
+            add_problems(local_summary, (Problem("", line) for line in peers.problems))
         self._reply = cluster_message(peers, summaries | {membership.name: local_summary})
         self._reply.at = unix_seconds()
         self._answered_seconds = monotonic_seconds()
@@ -100,7 +100,6 @@ class ClusterStatusVerbs:
             pool_bytes=sum(size_bytes for unit, size_bytes in providers.items() if unit in running),
             planned_pool_bytes=sum(providers.values()),
             tiers=[_tier_counts(tier) for tier in state.tiers],
-            problems=_bounded_lines(state.problems, "problems"),
             notes=_bounded_lines(self._status.change_notes(), "notes"),
             stopped=self._node.is_stopped,
             engines=self._running_engines()[:MAX_ENGINES],
@@ -108,6 +107,7 @@ class ClusterStatusVerbs:
             gateway_traffic=self._status.traffic.gateway_figures(),
             engine_traffic=self._status.traffic.engine_figures(),
         )
+        add_problems(summary, (Problem("", line) for line in _bounded_lines(state.problems, "problems")))
         while summary.engines and summary.ByteSize() > MAX_SUMMARY_BYTES:
             summary.engines.pop()
         return summary
@@ -129,14 +129,14 @@ class ClusterStatusVerbs:
             contents = self._contents_of_run(view)
             engine = NodeSummary.RunningEngine(
                 unit=planned.id,
-                model=_to_short_line(setup.model),
+                model=to_short_line(setup.model),
                 role=setup.role,
-                weights=_to_short_line(setup.weights),
+                weights=to_short_line(setup.weights),
                 weights_digest=loaded.get(planned.id) or contents.weights,
-                image=_to_short_line(setup.image),
+                image=to_short_line(setup.image),
                 # podman writes no prefix.
-                image_digest=_to_short_line(contents.image.removeprefix("sha256:")),
-                options={_to_short_line(name): digest for name, digest in setup.options.items()},
+                image_digest=to_short_line(contents.image.removeprefix("sha256:")),
+                options={to_short_line(name): digest for name, digest in setup.options.items()},
             )
             engines.append(engine)
         return engines
@@ -160,14 +160,9 @@ class ClusterStatusVerbs:
         return {unit.id: sizes[unit.id] for unit in plan.units if unit.id in sizes}
 
 
-def _to_short_line(text: str) -> str:
-    """Returns the text as one line of at most ``MAX_LINE_CHARS`` characters."""
-    return sanitize_line(text)[:MAX_LINE_CHARS]
-
-
 def _bounded_lines(texts: Sequence[str], plural_noun: str) -> list[str]:
     """Returns the texts as at most ``MAX_PROBLEMS`` short lines. If some are left out, the last counts them."""
-    lines = [_to_short_line(text) for text in texts]
+    lines = [to_short_line(text) for text in texts]
     if len(lines) > MAX_PROBLEMS:
         more = len(lines) - MAX_PROBLEMS + 1  # the line that counts them takes a place too
         lines[-more:] = [f"{more} more {plural_noun}; kvtierctl status there lists them"]
@@ -208,7 +203,7 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | Non
             node.pool_bytes = summary.pool_bytes
             node.planned_pool_bytes = summary.planned_pool_bytes
             node.state = "problems" if summary.problems else "ok"
-            node.problems.extend(summary.problems)
+            node.problems.extend(problem.text for problem in problems_of(summary))
             node.notes.extend(summary.notes)
             node.stopped = summary.stopped
             answers[peer.name] = summary

@@ -73,14 +73,15 @@ def test_a_silent_node_and_an_old_one_are_not_healthy(run):
 
 def test_five_hundred_nodes_fit_a_screen_or_two_and_the_one_in_trouble_is_on_it(run):
     summaries = healthy_summaries(500)
-    summaries["n444"].problems.append("[red]engine-a has failed")
+    summaries["n444"].problems.add(message="[red]engine-a has failed")
     summaries["n444"].pool_bytes = 0
     code, lines = run(healthy_peers(500), summaries)
     assert (code, lines[4]) == (1, "n444 follower (observer) problems 2 of 2 0 B of 256 GiB")
     assert lines[-1] == "! n444: [red]engine-a has failed"
     assert "and 480 more, 0 of them with problems; --json lists all" in lines
     for name, summary in summaries.items():
-        summary.problems.extend(["the pool is down", f"only on {name}"])
+        summary.problems.add(message="the pool is down")
+        summary.problems.add(message=f"only on {name}")
     _, lines = run(healthy_peers(500), summaries)
     assert "! n1, n2, n3 and 497 others: the pool is down" in lines
     assert len(lines) < 50
@@ -97,8 +98,8 @@ def test_a_cause_comes_first_and_once(run):
     cause = "exit 1: Fatal Python error: unknown allocator"
     summaries = healthy_summaries()
     for name in ("n1", "n2"):
-        summaries[name].problems.append(f"engine-a on n3 did not come back ({cause}), so it is halted")
-    summaries["n3"].problems.append(f"engine-a has ended: {cause}; kvtierctl rollback")
+        summaries[name].problems.add(message=f"engine-a on n3 did not come back ({cause}), so it is halted")
+    summaries["n3"].problems.add(message=f"engine-a has ended: {cause}; kvtierctl rollback")
     _, lines = run(healthy_peers(), summaries)
     assert lines[-2:] == [
         f"! n3: engine-a has ended: {cause}; kvtierctl rollback",

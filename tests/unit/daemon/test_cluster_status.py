@@ -47,7 +47,7 @@ def test_an_engine_that_has_left_the_pool_brings_no_memory(tmp_path):
 def test_any_problems_make_a_summary_that_peers_accept(tmp_path, count, last):
     summary = verbs_of(make_node(tmp_path), ["two\nlines \x1b[31m\ud800" + "x" * 5000] * count).summary()
     assert len(validate_summary(summary).problems) == MAX_PROBLEMS
-    assert summary.problems[-1].startswith(last)
+    assert summary.problems[-1].message.startswith(last)
 
 
 async def test_the_page_asks_only_when_it_is_due_and_gets_nothing_outdated(tmp_path, monkeypatch):
@@ -67,7 +67,7 @@ async def test_new_old_faulty_and_dead_peers_are_told_apart(tmp_path):
     lab = Lab(tmp_path, "abcde", mode="static")
     async with running(lab, *"abcd"):
         summary = lab["b"].network.handlers.summary = mock.Mock(return_value=NodeSummary(engines_ready=2))
-        lab["d"].network.handlers.summary = lambda: NodeSummary(problems=["\x1b[2J"])
+        lab["d"].network.handlers.summary = lambda: NodeSummary(problem_lines=["\x1b[2J"])
         network = lab["a"].network
         assert all([await network.reach(name, 10) for name in "bcd"])
         summary.assert_not_called()
