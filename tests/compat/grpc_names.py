@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from google.protobuf import descriptor_pb2, descriptor_pool
 from google.protobuf.descriptor import EnumDescriptor, FieldDescriptor, FileDescriptor
 
 import kvtierd
@@ -31,7 +32,7 @@ def files() -> Iterator[FileDescriptor]:
 
 
 def grpc_names() -> dict[str, Any]:
-    """By full names."""
+    """By full names. Fields go by their numbers, since their names are not sent."""
     found: dict[str, Any] = {"methods": {}, "messages": {}, "enums": {}}
     for file in files():
         for service in file.services_by_name.values():
@@ -47,8 +48,23 @@ def grpc_names() -> dict[str, Any]:
     return found
 
 
+def without_retired(messages: dict[str, Any]) -> dict[str, Any]:
+    """The recorded messages that still exist, without the fields whose numbers are reserved by now."""
+    kept = {}
+    for name in messages.keys() & grpc_names()["messages"].keys():
+        today = descriptor_pb2.DescriptorProto()
+        descriptor_pool.Default().FindMessageTypeByName(name).CopyToProto(today)
+        reserved = {number for span in today.reserved_range for number in range(span.start, span.end)}
+        kept[name] = {
+            number: types for number, types in messages[name].items() if int(number) not in reserved
+        }
+    return kept
+
+
 def _add_message(message: Any, found: dict[str, Any]) -> None:
-    found["messages"][message.full_name] = {field.name: _field(field) for field in message.fields}
+    found["messages"][message.full_name] = {
+        str(field.number): _field_types(field) for field in message.fields
+    }
     for inner in message.nested_types:
         _add_message(inner, found)
     for enum in message.enum_types:
@@ -59,9 +75,8 @@ def _add_enum(enum: EnumDescriptor, found: dict[str, Any]) -> None:
     found["enums"][enum.full_name] = {value.name: {"number": value.number} for value in enum.values}
 
 
-def _field(field: Any) -> dict[str, Any]:
+def _field_types(field: Any) -> list[str]:
     kind = field.message_type or field.enum_type
     word = kind.full_name if kind else SCALARS[field.type]
     can_be_unset = not field.is_repeated and field.has_presence and not field.message_type
-    types = [f"list of {word}" if field.is_repeated else word, *(["unset"] if can_be_unset else [])]
-    return {"number": field.number, "type": types}
+    return [f"list of {word}" if field.is_repeated else word, *(["unset"] if can_be_unset else [])]

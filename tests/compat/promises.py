@@ -1,15 +1,14 @@
-"""Compares outcomes with those that the releases had, allowing for the breaks in accepted.toml."""
+"""Compares outcomes with those of the previous release, allowing for the breaks in accepted.toml."""
 
 import tomllib
 from pathlib import Path
 
-from packaging.version import Version
-
 from tests.compat.compare import breaks
 from tests.compat.outcomes import recorded
-from tests.support.releases import RELEASES
+from tests.compat.record import RECORD
 
-ACCEPTED = tomllib.loads(Path(__file__).with_name("accepted.toml").read_text())
+_ENTRIES = tomllib.loads(Path(__file__).with_name("accepted.toml").read_text()).get("break", [])
+ACCEPTED = {place for entry in _ENTRIES if entry["why"].strip() for place in entry["what"]}
 
 
 def changes(record, observed):
@@ -24,17 +23,6 @@ def changes(record, observed):
     return found
 
 
-def broken_after(version):
-    """The places at which a later release contradicts this one. There, the later one's record holds."""
-    later = [one for one in ACCEPTED["break"] if Version(one["release"]) > Version(version)]
-    return {place for one in later for place in one["what"]}
-
-
 def unaccepted_changes(observed):
     """A line for each promise that the observed outcomes do not keep."""
-    return [
-        f"since {version}: {change}"
-        for version in RELEASES
-        for change in changes(recorded(version), observed)
-        if change.what not in broken_after(version)
-    ]
+    return [str(change) for change in changes(recorded(RECORD.stem), observed) if change.what not in ACCEPTED]

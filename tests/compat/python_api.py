@@ -6,18 +6,12 @@ import dis
 import enum
 import importlib
 import inspect
-import json
-import re
 import typing
-from pathlib import Path
 from typing import Any
 
 from pydantic import BaseModel
 
 from tests.compat.words import MODULES, hints, parameters, plain, type_words
-
-RELEASED = sorted((Path(__file__).parent / "released").glob("*.json"))
-PAGES = sorted((Path(__file__).parents[2] / "docs").glob("plugin*.md"))
 
 
 def python_api() -> dict[str, Any]:
@@ -25,29 +19,9 @@ def python_api() -> dict[str, Any]:
     found = {}
     for name in (*MODULES, "kvtierd.plugin_api"):
         module = importlib.import_module(name)
-        things = {
-            n: getattr(module, n, None) for n in {*dir(module), *_earlier(name)} if not n.startswith("_")
-        }
+        things = {n: getattr(module, n) for n in dir(module) if not n.startswith("_")}
         found[name] = {n: _described(one) for n, one in things.items() if one is not None and _is_ours(one)}
     return found
-
-
-def _earlier(module: str) -> set[str]:
-    """Names that a release had there: a deprecated one may be had by the module's ``__getattr__`` only."""
-    return {name for file in RELEASED for name in json.loads(file.read_text())["Python"].get(module, {})}
-
-
-def promised(api: dict[str, Any]) -> dict[str, Any]:
-    """Without what a module has only for its own use: kept is what it defines, what the docs name, and their types."""
-    documented = {word for page in PAGES for word in re.findall(r"\w+", page.read_text(encoding="utf-8"))}
-    kept: dict[str, Any] = {}
-    for module, names in api.items():
-        home = importlib.import_module(module)
-        wanted = {n for n in names if n in documented or _home(getattr(home, n)) in {module, None}}
-        while more := set(re.findall(r"\w+", str([names[n] for n in wanted]))) & names.keys() - wanted:
-            wanted |= more
-        kept[module] = {n: names[n] for n in wanted}
-    return kept
 
 
 def _home(thing: Any) -> str | None:

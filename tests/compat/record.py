@@ -1,8 +1,6 @@
 """Everything that kvtierd offers to operators, scripts, plugins and other programs, read from what is installed.
 
-When a release is made, ``.venv/bin/python -m tests.compat.record > VERSION.json`` records it, once; the file goes to
-tests/compat/released. Records of earlier releases are never made again: they say what was promised.
-README.md lists what else is recorded.
+``python -m tests.compat.record`` prints the part that the user docs show, as the record of a release. See README.md.
 """
 
 from __future__ import annotations
@@ -19,10 +17,13 @@ from tests.compat.commands import kvtierctl_options, kvtierd_options
 from tests.compat.grpc_names import grpc_names
 from tests.compat.matched_words import codes_and_variables, entry_points, pytest_options
 from tests.compat.printed import doctor_checks, exit_codes, printed
-from tests.compat.python_api import promised, python_api
+from tests.compat.python_api import python_api
 from tests.compat.served import exporter, reference_engine
 from tests.compat.settings_keys import settings_keys
+from tests.compat.shown import keep_shown, read_user_docs
 
+CHECKOUT = Path(__file__).parents[2]
+(RECORD,) = Path(__file__).with_name("released").glob("*.json")  # named after the previous release
 LINE = 118
 
 
@@ -70,5 +71,4 @@ def as_text(value: Any, indent: str = "") -> str:
 
 
 if __name__ == "__main__":
-    offered = surface()
-    print(as_text(offered | {"Python": promised(offered["Python"])}))
+    print(as_text(keep_shown(surface(), read_user_docs(CHECKOUT))))

@@ -1,4 +1,5 @@
-"""An upgrade does not replace the alert rules in an operator's Prometheus, so their links must keep leading to advice."""
+"""An alert's link leads to its runbook. An upgrade does not replace the rules in an operator's Prometheus, so the
+previous release's links count too."""
 
 import re
 from pathlib import Path
@@ -6,24 +7,17 @@ from pathlib import Path
 import pytest
 from kvpack import manual
 
-from tests.support.releases import CHECKOUT, RELEASES
+from tests.compat.record import CHECKOUT, RECORD
 
-LINKS = Path(__file__).parent / "released" / "runbooks"
-RETIRED = {"kvtierdsegmentsunbalanced"}
+FILES_WITH_LINKS = {
+    "today": CHECKOUT / "docs/dashboards/alerts.yaml",
+    "previous release": RECORD.parent / "runbooks" / f"{RECORD.stem}.txt",
+}
 
 
-@pytest.mark.parametrize("version", RELEASES)
-def test_a_release_s_links_lead_to_the_runbooks_in_the_installed_manual(version):
+@pytest.mark.parametrize("rules", FILES_WITH_LINKS)
+def test_links_lead_to_headings_of_the_installed_manual(rules):
     pages = manual.installed_files(CHECKOUT)
-    links = (LINKS / f"{version}.txt").read_text().split()
-    assert links
-    for link in links:
-        page, alert = link.split("#")
-        signpost = re.search(rf'<a id="{alert}"></a>(.*)', pages[Path(page)])
-        if alert in RETIRED:
-            assert signpost, link
-            assert "needs no action" in signpost[1]
-            continue
-        if signpost:
-            (page,) = re.findall(rf"\]\((.+?)#{alert}\)", signpost[1])
-        assert f"\n### {alert}\n" in pages[Path(page)].lower(), link
+    links = re.findall(r"(\w+\.md)#(\w+)", FILES_WITH_LINKS[rules].read_text())
+    assert len(links) > 40
+    assert [alert for page, alert in links if f"\n### {alert}\n" not in pages[Path(page)].lower()] == []

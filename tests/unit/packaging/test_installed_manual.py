@@ -11,8 +11,8 @@ from kvtierd.doctor.run import doc_anchor
 
 ROOT = Path(__file__).parents[3]
 REMOVED_CHECKS = {"security.secrets"}  # tests/compat/accepted.toml has the reasons
-# The pages that releases name in messages, alerts, unit files and man pages, with the heading or link that the
-# reader is sent for. tests/compat/test_runbooks.py has the alerts' runbooks.
+# The pages that the previous release names in messages, alerts, unit files and man pages, with the heading or link that
+# the reader is sent for. tests/compat/test_runbooks.py has the alerts' runbooks.
 NAMED_BY_RELEASES = [
     ("cluster.md", "\n### Change other values\n"),
     ("cluster.md", "](troubleshooting.md#clusters)"),
@@ -21,9 +21,7 @@ NAMED_BY_RELEASES = [
     ("observability.md", "\n## Does the pool pay?\n"),
     ("observability.md", "](design/policy.md)"),
     ("operator.md", "](index.md)"),
-    ("plugin-checks.md", "](plugins.md#checks-for-doctor)"),
     ("plugins.md", "\n## Checks for doctor\n"),
-    ("policy.md", "](design/policy.md)"),
     ("quickstart.md", "\n## From a clean host\n"),
     ("recipes.md", "\n## Go back\n"),
     ("recipes.md", "\n## Renew certificates\n"),
@@ -69,10 +67,8 @@ def test_a_page_that_a_release_names_has_what_the_reader_is_sent_for(files, page
     assert text in files[Path(page)]
 
 
-@pytest.mark.parametrize(
-    "record", sorted(ROOT.glob("tests/compat/released/*.json")), ids=lambda file: file.stem
-)
-def test_the_checks_of_a_release_have_the_anchors_that_its_doctor_prints(files, record):
+def test_the_checks_of_the_previous_release_have_the_anchors_that_its_doctor_prints(files):
+    (record,) = ROOT.glob("tests/compat/released/*.json")
     checks = set(json.loads(record.read_text())["doctor"]) - REMOVED_CHECKS
     assert checks
     assert [
