@@ -10,7 +10,6 @@ import pytest
 
 from kvtierd.cluster.certificates.authority import make_authority, write_certificate_and_key
 from kvtierd.errors import KvtierError
-from tests.cluster.mixed_cluster import MixedCluster
 from tests.etcd.etcd_drivers import checked_version
 from tests.support.cluster_lab import LEASE, STATIC, Cluster, hits
 from tests.support.demo_node import kvtierctl
@@ -144,18 +143,6 @@ def test_a_state_directory_cloned_from_the_master_makes_no_second_master(mode_na
         assert (master.pid("meta-main"), clone.status().node) == (meta_pid, clone.name)
         (said,) = [event.message for event in clone.client.events() if event.kind == "state.foreign"]
         assert f"this node is {clone.name}" in said
-
-
-@pytest.mark.release
-def test_control_release_0_4_0_makes_a_second_master_of_a_clone(tmp_path):
-    with MixedCluster(tmp_path) as lab:
-        for name in lab.nodes:
-            lab.run_release(name, "0.4.0")
-        master = lab[lab.wait_well()]
-        clone = lab.others(master.name)[0]
-        clone_state(master, clone)
-        lab.run_release(clone.name, "0.4.0")
-        wait_until(lambda: len(meta_services(lab)) == 2, 60, lab.told, 0.3)
 
 
 def test_a_typo_in_the_clusters_name_is_refused_and_a_rollback_mends_restarted_daemons():

@@ -12,7 +12,7 @@ from kvtierd.engines.parts import POLL_SECONDS
 from tests.cluster.spanning_plugin import MODULE
 from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.real_tier import install_plugin
-from tests.support.releases import CHECKOUT, install, require_mount_namespace, unpack
+from tests.support.releases import CHECKOUT, install, unpack
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
@@ -81,7 +81,6 @@ def test_after_a_crash_all_parts_get_the_keys_of_the_weights_that_they_load(lab,
 
 @pytest.mark.release
 def test_parts_agree_on_their_keys_while_one_node_after_the_other_leaves_0_6(lab, tmp_path):
-    require_mount_namespace("0.6.0")
     release = unpack("0.6.0", tmp_path / "release")
 
     def start(name, source):

@@ -4,27 +4,12 @@ import sys
 
 import pytest
 
+from kvtierd.base.releases import PREVIOUS_RELEASE
 from tests.support.cluster_lab import Cluster
-from tests.support.releases import CHECKOUT, install, require_mount_namespace, unpack
+from tests.support.releases import CHECKOUT, install, unpack
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
-
-CEILINGS = {"0.2.0": "64MB", "0.3.0": "1TB", "0.4.0": "1TB", "0.5.0": "1TB", "0.6.0": "1TB"}
-# The release, and the master: on node a that is the release, and on b this checkout.
-# Only 0.2.0 has the old ceilings, so the checks try it with both masters.
-CASES = [
-    pytest.param("0.6.0", "a"),
-    pytest.param("0.6.0", "b", marks=pytest.mark.release),
-    pytest.param("0.5.0", "a", marks=pytest.mark.search),
-    pytest.param("0.5.0", "b", marks=pytest.mark.release),
-    pytest.param("0.4.0", "a", marks=pytest.mark.release),
-    pytest.param("0.4.0", "b", marks=pytest.mark.search),
-    pytest.param("0.3.0", "a", marks=pytest.mark.search),
-    pytest.param("0.3.0", "b", marks=pytest.mark.release),
-    pytest.param("0.2.0", "a", marks=pytest.mark.release),
-    pytest.param("0.2.0", "b", marks=pytest.mark.release),
-]
 
 
 def start_with(node, python):
@@ -42,14 +27,11 @@ def ranks(lab, master):
     )
 
 
-@pytest.mark.parametrize(("release", "master"), CASES)
-def test_the_old_ceilings_hold_while_it_is_a_member_and_its_upgrade_restarts_nothing(
-    release, master, tmp_path
-):
-    require_mount_namespace(release)
+@pytest.mark.parametrize("master", ["a", pytest.param("b", marks=pytest.mark.release)])
+def test_the_previous_release_shares_the_pool_and_its_upgrade_restarts_nothing(master, tmp_path):
     lab = Cluster(2, {"cluster": {"mode": "static", "master": master}})
     try:
-        python = install(unpack(release, tmp_path / "release"), tmp_path / "a")
+        python = install(unpack(PREVIOUS_RELEASE, tmp_path / "release"), tmp_path / "a")
         start_with(lab["a"], python)
         wait_until(lambda: lab["a"].pid("endpoint-main"), 60, lab.told)
         lab["b"].start_daemon()
@@ -57,7 +39,7 @@ def test_the_old_ceilings_hold_while_it_is_a_member_and_its_upgrade_restarts_not
         for node in lab.nodes.values():
             wait_until(lambda n=node: (unit := n.unit("engine-ref")) and unit.state == "ready", 60, lab.told)
         conf = (lab["b"].directory / "state/conf/mmc-local.conf").read_text()
-        assert f"max.dram.size = {CEILINGS[release]}" in conf
+        assert "max.dram.size = 1TB" in conf
         assert "full restart" not in str(lab["b"].status().notes)
 
         before = [unit.pid for node in lab.nodes.values() for unit in node.status().units]
@@ -67,10 +49,7 @@ def test_the_old_ceilings_hold_while_it_is_a_member_and_its_upgrade_restarts_not
         lab.wait_well()
         assert [unit.pid for node in lab.nodes.values() for unit in node.status().units] == before
         for node in lab.nodes.values():
-            if release == "0.2.0":
-                wait_until(lambda n=node: "after a full restart" in str(n.status().notes), 30, lab.told)
-            else:
-                assert "full restart" not in str(node.status().notes)
+            assert "full restart" not in str(node.status().notes)
         wait_until(lambda: "restart endpoint" in str(lab["a"].status().notes), 30, lab.told)
         assert ("restarts kvtier-pool-0" in str(lab["a"].status().notes)) == (master == "b")
         assert "restart endpoint" not in str(lab["b"].status().notes)

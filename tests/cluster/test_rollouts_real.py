@@ -1,4 +1,4 @@
-"""The worst transcripts of ``tests/rollouts`` on real daemons, and rollouts beside nodes of earlier releases."""
+"""The worst transcripts of ``tests/rollouts`` on real daemons, and rollouts beside a node of the previous release."""
 
 import re
 import time
@@ -8,18 +8,18 @@ from pathlib import Path
 import psutil
 import pytest
 
+from kvtierd.base.releases import PREVIOUS_RELEASE
 from tests.cluster.careless_plugin import CARELESS, install_careless_plugin, log_failed_load
 from tests.cluster.mixed_cluster import MixedCluster
 from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.demo_node import kvtierctl
 from tests.support.nodes import RealNode
-from tests.support.releases import BEFORE_0_4, CHECKOUT, RELEASES, install
+from tests.support.releases import CHECKOUT, install
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 
 ENGINE = "engine-ref"
-RELEASES_WITH_HALTS = [version for version in RELEASES if version not in BEFORE_0_4]
 BAD_CHANGE = {"engine": {"ref": {"env": {"PYTHONMALLOC": "jemalloc"}}}}
 SECOND_LOOK_SECONDS = 7  # longer than a waiting restart takes to look again
 # Python runs it before the script of a MetaService or holder, and not for the planner's questions.
@@ -196,12 +196,11 @@ def test_four_engines_heal_within_the_default_budgets(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("gateway", [{}, {"gateway": {"nodes": ["a"]}}], ids=["alone", "behind-a-gateway"])
-@pytest.mark.parametrize("version", RELEASES_WITH_HALTS)
-def test_a_half_upgraded_cluster_rolls_a_good_change_and_halts_a_bad_one(tmp_path, version, gateway):
+def test_a_half_upgraded_cluster_rolls_a_good_change_and_halts_a_bad_one(tmp_path, gateway):
     with MixedCluster(tmp_path, gateway) as lab:
         for name, node in lab.nodes.items():
             node.configure({"engine": {"ref": {"host": lab.addresses[name]}}} if gateway else {})
-        lab.run_release("a", version)
+        lab.run_release("a", PREVIOUS_RELEASE)
         lab.run_release("b", "checkout")
         lab.wait_well()
 
@@ -224,8 +223,7 @@ def test_a_half_upgraded_cluster_rolls_a_good_change_and_halts_a_bad_one(tmp_pat
             assert lab[second].pid(ENGINE) == pid
 
 
-@pytest.mark.parametrize("version", RELEASES_WITH_HALTS)
-def test_a_halt_outlasts_a_downgrade_and_the_next_upgrade(tmp_path, version):
+def test_a_halt_outlasts_a_downgrade_and_the_next_upgrade(tmp_path):
     with MixedCluster(tmp_path) as lab:
         spared, failed = lab["a"], lab["b"]
         for name in "ab":
@@ -239,7 +237,7 @@ def test_a_halt_outlasts_a_downgrade_and_the_next_upgrade(tmp_path, version):
         wait_until_halted(lab, spared)
 
         # The spared node goes first: a new failure under the release would halt it anyway, and hide a lost halt.
-        for release, names in ((version, "a"), (version, "b"), ("checkout", "ab")):
+        for release, names in ((PREVIOUS_RELEASE, "a"), (PREVIOUS_RELEASE, "b"), ("checkout", "ab")):
             for name in names:
                 lab.run_release(name, release)
             wait_until(lambda: spared.client.reload(restart_changed=True), 30, lab.told, 1)

@@ -1,4 +1,4 @@
-"""The releases' own code, from the history: upgraded in place while it serves, and as a client of today's daemon."""
+"""The previous release, from the history: upgraded in place while it serves, and as a client of today's daemon."""
 
 import json
 import sys
@@ -6,16 +6,16 @@ import sys
 import psutil
 import pytest
 
+from kvtierd.base.releases import PREVIOUS_RELEASE
 from tests.compat.installed_node import UpgradedNode
 from tests.compat.outcomes import PARTS, exits_on_a_node, recorded
 from tests.compat.promises import changes, unaccepted_changes
 from tests.support.gateway_clients import ask
-from tests.support.releases import BEFORE_0_3, BEFORE_0_4, RELEASES, install, require_mount_namespace, unpack
+from tests.support.releases import install, unpack
 from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(900)]
 
-*EARLIER_RELEASES, LATEST_RELEASE = RELEASES
 ENGINE = "kvtier-engine-ref"
 RESTART_ENDPOINT = "kvtierctl restart endpoint"
 VERBS = (
@@ -25,9 +25,8 @@ VERBS = (
 
 
 @pytest.fixture
-def node(version, tmp_path):
-    require_mount_namespace(version)
-    with UpgradedNode(unpack(version, tmp_path / "release"), tmp_path) as started:
+def node(tmp_path):
+    with UpgradedNode(unpack(PREVIOUS_RELEASE, tmp_path / "release"), tmp_path) as started:
         started.upgrade()
         yield started
 
@@ -37,10 +36,7 @@ def form_of(pid):
     return process.cmdline(), process.environ(), process.cwd()
 
 
-@pytest.mark.parametrize(
-    "version", [*(pytest.param(each, marks=pytest.mark.cluster) for each in EARLIER_RELEASES), LATEST_RELEASE]
-)
-def test_an_upgrade_restarts_nothing_and_the_old_client_works(node, version):
+def test_an_upgrade_restarts_nothing_and_the_old_client_works(node):
     applied = json.loads(node.kvtierctl_of(node.python, "apply --json"))
     assert (applied["stale_units"], applied["cached_blocks"]) == ([], "kept")
     printed = {words: node.kvtierctl_of(node.old_python, words) for words in VERBS}
@@ -53,12 +49,7 @@ def test_an_upgrade_restarts_nothing_and_the_old_client_works(node, version):
     assert node.unit_pids() == node.started_as
     assert not any(unit.stale for unit in status.units)
     notes = [note for note in node.notes() if RESTART_ENDPOINT not in note]
-    if version in BEFORE_0_3:
-        ceilings, upgrade = notes
-        assert "16 ranks of up to 32 MiB; after a full restart" in ceilings
-        assert ENGINE in upgrade
-    else:
-        assert [note for note in notes if not note.startswith("started before the last upgrade")] == []
+    assert [note for note in notes if not note.startswith("started before the last upgrade")] == []
     new_form_announced = any(ENGINE in note for note in status.notes)
 
     old_form = form_of(node.started_as[ENGINE])
@@ -67,15 +58,15 @@ def test_an_upgrade_restarts_nothing_and_the_old_client_works(node, version):
     assert form_changed == new_form_announced
     assert not any(ENGINE in note for note in node.status().notes)
     assert "emptied: from L3" in node.kvtierctl_of(node.python, "verify ref --yes")
-    check_the_endpoints_restart(node, keeps_blocks=version not in BEFORE_0_4)
+    check_the_endpoints_restart(node)
 
 
-def check_the_endpoints_restart(node, *, keeps_blocks):
+def check_the_endpoints_restart(node):
     """Checks that the note about the old endpoint names the real cost, and ends with that process."""
     url = f"http://127.0.0.1:{node.engine_port}"
     prompt = "this prompt was stored under the old endpoint " * 8
     (note,) = (note for note in node.status().notes if RESTART_ENDPOINT in note)
-    assert ("keeps its blocks" if keeps_blocks else "empties the pool") in note
+    assert "keeps its blocks" in note
     node.kvtierctl_of(node.python, "status")  # exits with 0
 
     def is_served_from_the_pool():
@@ -92,7 +83,7 @@ def check_the_endpoints_restart(node, *, keeps_blocks):
     assert RESTART_ENDPOINT not in str(status.notes)
     node.wait_ready()
     assert node.unit_pids()[ENGINE] == engine_pid
-    assert is_served_from_the_pool() == keeps_blocks
+    assert is_served_from_the_pool()
 
 
 def test_verbs_end_on_a_node_as_they_did():
@@ -101,9 +92,7 @@ def test_verbs_end_on_a_node_as_they_did():
 
 @pytest.mark.cluster
 def test_the_latest_release_does_what_its_record_says(tmp_path):
-    """Shows that the situations are still those that were recorded. One release is enough for that."""
-    version = LATEST_RELEASE
-    require_mount_namespace(version)
-    python = install(unpack(version, tmp_path / "release"), tmp_path / "environment")
+    """Shows that the situations are still those that were recorded."""
+    python = install(unpack(PREVIOUS_RELEASE, tmp_path / "release"), tmp_path / "environment")
     observed = {part: observe(python) for part, observe in PARTS.items()}
-    assert changes(recorded(version), observed) == []
+    assert changes(recorded(PREVIOUS_RELEASE), observed) == []

@@ -1,25 +1,21 @@
 """Nobody else can get the port of a listed placeholder, and with it prompts and the clients' key."""
 
 import asyncio
-import http.server
 import json
 import os
 import signal
 import socket
-import threading
 import types
 from urllib.parse import urlsplit
 
 import psutil
 import pytest
 
-from kvtierd.gateway import smg
 from kvtierd.gateway.placeholders import Placeholders
 from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import ask
 from tests.support.gateway_lab import GATEWAY, GatewayNode, replace_gateway
-from tests.support.releases import unpack
-from tests.support.smg_lab import DRIVER, Engine
+from tests.support.smg_lab import DRIVER
 from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
 
@@ -86,28 +82,3 @@ def test_clients_get_the_placeholders_own_answer(gateway, prompt_bytes):
     response = gateway.post(connection, "x" * prompt_bytes)
     assert response.status == 503
     assert b"no engine serves m now" in response.read()
-
-
-@pytest.mark.usefixtures("patient")
-async def test_a_launcher_of_0_3_0_gets_the_daemons_placeholders(gateway, tmp_path, monkeypatch):
-    installed = unpack("0.3.0", tmp_path / "release") / "kvtierd/gateway/run_smg.py"
-    current = smg.LAUNCHER
-    monkeypatch.setattr(smg, "LAUNCHER", str(installed))
-    key = gateway.new_key("api.key")
-    await asyncio.to_thread(gateway.start, api_key_file=str(tmp_path / "api.key"))
-    installed.unlink()
-    installed.symlink_to(current)  # the upgrade
-    placeholders, port = await list_placeholder(gateway)
-    assert port in listening_ports(os.getpid())
-    assert await asyncio.to_thread(gateway.status, key=key) == 503
-    await asyncio.to_thread(gateway.restart)
-    assert await asyncio.to_thread(gateway.status, key=key) == 503
-
-    # The control: a port that the daemon holds is free after its crash, and the next to listen there gets the requests.
-    placeholders.close()
-    with http.server.ThreadingHTTPServer(("127.0.0.1", port), Engine) as other:
-        vars(other).update(keys=[], bodies=[], health_seconds=0, pages={})
-        threading.Thread(target=other.serve_forever, args=(0.02,), daemon=True).start()
-        await asyncio.to_thread(gateway.status, "private", key=key)
-        other.shutdown()
-    assert (other.bodies[0]["prompt"], other.keys) == ("private", [f"Bearer {key}"])

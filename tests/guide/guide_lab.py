@@ -19,7 +19,6 @@ from tests.guide import programs
 from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.environments import STAND_INS, VLLM_ASCEND_0_13, environment
 from tests.support.nodes import merge
-from tests.support.releases import BEFORE_0_4
 from tests.support.waiting import wait_until
 
 MODEL_NAME = "guide"
@@ -27,8 +26,7 @@ NEIGHBOUR = "ref"
 RANKS = 2
 FIRST_CARD = 2
 IDLE_SECONDS = 120  # a wait fails after so long without work, or five times as long with it
-# For a lab's settings. The releases before 0.5 have neither the guard nor this setting.
-WITHOUT_GUARD = {} if programs.RELEASE in {*BEFORE_0_4, "0.4.0"} else {"node": {"patch_engines": False}}
+WITHOUT_GUARD = {"node": {"patch_engines": False}}
 
 
 class GuideLab:

@@ -15,7 +15,7 @@ from tests.support import releases
 from tests.support.environments import CACHE, VLLM_ASCEND_0_13, VLLM_CPU, environment, python_of
 
 HERE = Path(__file__).parent
-RELEASE = os.environ.get("RELEASE")  # a key of releases.RELEASES; without it, this checkout is tested
+RELEASE = os.environ.get("RELEASE")  # a release or commit; without it, this checkout is tested
 ENVIRONMENT_OF_MEMCACHE = {"1.0.0": VLLM_ASCEND_0_13, "1.3.0": VLLM_CPU}
 
 
@@ -32,7 +32,6 @@ def generated_model(size="tiny"):
 def daemon_python(directory):
     if not RELEASE:
         return sys.executable
-    releases.require_mount_namespace(RELEASE)
     return releases.install(releases.unpack(RELEASE, directory / "source"), directory / "release")
 
 

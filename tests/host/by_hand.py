@@ -26,7 +26,7 @@ from kvpack.stage import SITE  # noqa: E402
 from tests.host.checkout_packages import SOURCES, repack  # noqa: E402
 from tests.host.engine_image import write  # noqa: E402
 from tests.host.npu_host import SETTINGS, npu_host  # noqa: E402
-from tests.support.packages import RELEASED_COMMITS, released  # noqa: E402
+from tests.support.packages import released  # noqa: E402
 
 
 def main() -> None:
@@ -34,7 +34,7 @@ def main() -> None:
     parser.add_argument("directory", type=Path)
     parser.add_argument("--series", choices=["A2", "A3"], default="A2")
     parser.add_argument("--client", choices=["docker", "podman"], default="docker")
-    parser.add_argument("--release", choices=RELEASED_COMMITS)
+    parser.add_argument("--release", metavar="VERSION")
     given = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     given.directory.mkdir()

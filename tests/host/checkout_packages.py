@@ -17,7 +17,7 @@ from kvpack.stage import SITE
 from tests.host.engine_image import write
 from tests.support.guest import ROOT, cached
 from tests.support.installed import debs
-from tests.support.packages import RELEASED_COMMITS, released
+from tests.support.packages import released
 
 SOURCES = {
     "kvtierd": ROOT / "kvtierd",
@@ -28,7 +28,7 @@ SOURCES = {
 
 def repack(out: Path) -> Path:
     version = f"{project_version(ROOT)}-2"
-    for deb in debs(released(RELEASED_COMMITS[-1])):
+    for deb in debs(released()):
         name, old_version, architecture = deb.stem.split("_")
         unpacked, source = _unpacked(deb), SOURCES[name]
         with tempfile.TemporaryDirectory(dir=unpacked.parent, prefix="unfinished-") as work:

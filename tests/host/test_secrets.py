@@ -16,7 +16,6 @@ from tests.host.npu_host import META, MODEL, POOL, engine
 from tests.host.search_as_stranger import DOCKER_CALLS
 from tests.support.installed import debs
 from tests.support.packages import released
-from tests.support.releases import RELEASES
 
 PLANT_NAMES = (
     "token", "unknown variable", "container-only variable", "proxy password", "docker_args", "api-key", "hf-token",
@@ -190,7 +189,7 @@ def test_a_stranger_finds_no_secret_and_no_prompt(boot, dist):
 
 
 def test_control_a_stranger_finds_them_on_0_6_0(boot):
-    host = boot_with_gateway(boot, released(RELEASES["0.6.0"]))
+    host = boot_with_gateway(boot, released("0.6.0"))
     _, found = plant_and_search(host)
     on_command_lines = ("docker_args", "container-only variable", "api-key", "hf-token")
     in_variables = ("token", "unknown variable", "proxy password", "host engine's variable", "drop-in")

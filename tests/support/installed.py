@@ -87,9 +87,6 @@ class Host:
             build_driver(release, emulator_cache_directory())
         self.run("mkdir", "-p", "/var/cache/kvtierd", "/etc/systemd/system/kvtierd.service.d")
         self.run("cp", "-a", str(emulator_cache_directory()), "/var/cache/kvtierd/")
-        # Releases before 0.4 need a drop-in, which they bring.
-        drop_in = "/usr/share/doc/kvtierd/examples/kvtierd.service.d/emulation.conf"
-        self.run("sh", "-c", 'test ! -f "$0" || cp "$0" /etc/systemd/system/kvtierd.service.d/', drop_in)
 
     def stand_in_for_hugepages(self) -> None:
         """The kernel's are this machine's and stay as they are; ``test_reboot`` uses the real ones."""

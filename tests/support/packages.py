@@ -17,11 +17,11 @@ from kvpack.contents import SETTINGS_FILE
 from kvpack.nfpm import Package, Release, build_package
 from kvpack.stage import X_Y
 
+from kvtierd.base.releases import PREVIOUS_RELEASE
 from tests.support.debian import BUILD_SECONDS, build_packages
 from tests.support.guest import ROOT, cached, fill_once
 from tests.support.releases import RELEASES
 
-RELEASED_COMMITS = tuple(RELEASES.values())
 NEXT_VERSION, OTHER_VERSION = "99.0.0", "99.1.0"
 OTHER_SETTINGS = "# What this version says about its settings.\n"
 BUILDS = ROOT / ".cache" / "test-packages"
@@ -82,8 +82,9 @@ def build(out: Path, *arguments: str, source: Path = ROOT, python: str = sys.exe
     return out
 
 
-def released(commit: str) -> Path:
+def released(version: str = PREVIOUS_RELEASE) -> Path:
     """The .deb files of a release, built from the history once and kept in the user's cache directory."""
+    commit = RELEASES[version]
 
     def fill(out: Path) -> None:
         archive = subprocess.run(["git", "-C", str(ROOT), "archive", commit], capture_output=True)
@@ -96,8 +97,7 @@ def released(commit: str) -> Path:
             subprocess.run(set_up, check=True, timeout=900)
             python = f"{source}/.venv/bin/python"
             wheels = str(ROOT / ".cache/packages")
-            fast = ["--fast"] if commit != RELEASED_COMMITS[0] else []  # the first release has no such option
-            build(out, "--form", "deb", "--cache", wheels, *fast, source=Path(source), python=python)
+            build(out, "--form", "deb", "--cache", wheels, "--fast", source=Path(source), python=python)
 
     return cached(f"packaging/released-{commit}-{X_Y}", fill)
 

@@ -1,6 +1,5 @@
 """The releases' own code, from the history."""
 
-import os
 import subprocess
 import sys
 import sysconfig
@@ -9,6 +8,8 @@ import venv
 from pathlib import Path
 
 import pytest
+
+from kvtierd.base.releases import PREVIOUS_RELEASE
 
 CHECKOUT = Path(__file__).parents[2]
 RELEASES = {
@@ -19,6 +20,7 @@ RELEASES = {
     "0.5.0": "3d34c8b",
     "0.6.0": "19439cf",
 }
+TOO_OLD_RELEASE = list(RELEASES)[list(RELEASES).index(PREVIOUS_RELEASE) - 1]  # it gets the refusal
 BEFORE_0_3 = ("0.1.0", "0.2.0")
 BEFORE_0_4 = (*BEFORE_0_3, "0.3.0")
 
@@ -53,12 +55,3 @@ def build_driver(version, cache):
     with tempfile.TemporaryDirectory() as directory:
         source = unpack(version, Path(directory, "source"))
         subprocess.run([sys.executable, "-c", code, cache], cwd=source, check=True, timeout=120)
-
-
-def require_mount_namespace(version):
-    """Skips the test if this release needs a mount namespace to emulate a node, and cannot get one."""
-    if version not in BEFORE_0_4:
-        return
-    as_root = [] if os.geteuid() == 0 else ["--map-root-user"]
-    if subprocess.run(["unshare", *as_root, "--mount", "true"], capture_output=True, check=False).returncode:
-        pytest.skip("a release's emulation needs a mount namespace: CAP_SYS_ADMIN, or user namespaces")

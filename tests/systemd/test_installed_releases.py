@@ -1,4 +1,4 @@
-"""From each release's .deb to this one and back, under load."""
+"""From the previous release's .deb to this one and back, under load."""
 
 from __future__ import annotations
 
@@ -8,28 +8,22 @@ from pathlib import Path
 
 import pytest
 
+from kvtierd.base.releases import PREVIOUS_RELEASE
 from tests.support.guest import INSTALLING, CannotBootError, booted
 from tests.support.installed import ENGINE_PORT, Host
 from tests.support.packages import released
-from tests.support.releases import RELEASES
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
-OLDEST, *BETWEEN, LATEST = RELEASES
-VERSIONS = [
-    pytest.param(OLDEST, marks=pytest.mark.release),
-    *(pytest.param(each, marks=pytest.mark.search) for each in BETWEEN),
-    LATEST,
-]
 
 
-@pytest.fixture(params=VERSIONS)
-def host(request: pytest.FixtureRequest, dist: Path) -> Iterator[Host]:
+@pytest.fixture
+def host(dist: Path) -> Iterator[Host]:
     """Runs the released version, which is ``this`` here; ``next`` is the checkout's."""
     try:
         with booted("releases", extra=INSTALLING) as guest:
-            made = Host(guest, (released(RELEASES[request.param]), dist))
+            made = Host(guest, (released(), dist))
             made.install("this")
-            made.allow_emulation(request.param)
+            made.allow_emulation(PREVIOUS_RELEASE)
             made.stand_in_for_hugepages()
             made.type(["$EDITOR /etc/kvtierd/kvtierd.toml", "systemctl enable --now kvtierd"])
             yield made

@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
+from kvtierd import __version__
+from kvtierd.base.releases import PREVIOUS_RELEASE
 from tests.support.guest import INSTALLING, CannotBootError, booted
 from tests.support.installed import APT_GET, SETTINGS, Host
 from tests.support.packages import released
-from tests.support.releases import RELEASES
 
 pytestmark = [pytest.mark.release, pytest.mark.root, pytest.mark.timeout(900)]
-RELEASE = "0.1.0"
 # Prints a line at the first token, and the stream's last line at its end.
 CLIENT = """
 import json, urllib.request
@@ -36,9 +36,9 @@ def host(dist: Path) -> Iterator[Host]:
     """Runs the released version, which is ``this`` here; ``next`` is the checkout's."""
     try:
         with booted("unattended", extra=INSTALLING) as guest:
-            made = Host(guest, (released(RELEASES[RELEASE]), dist))
+            made = Host(guest, (released(), dist))
             made.install("this")
-            made.allow_emulation(RELEASE)
+            made.allow_emulation(PREVIOUS_RELEASE)
             made.stand_in_for_hugepages()
             made.type(["$EDITOR /etc/kvtierd/kvtierd.toml", "systemctl enable --now kvtierd"])
             yield made
@@ -52,7 +52,7 @@ def test_the_upgrade_from_the_release_keeps_settings_units_and_verbs(host: Host)
     host.until_another_daemon(old, 60)
     assert host.pids() == units
     assert host.run("cat", "/etc/kvtierd/kvtierd.toml") == SETTINGS
-    assert "--dry-run" in host.run("kvtierctl", "apply", "--help"), "the release has no such option"
+    assert host.run("kvtierctl", "--version").split() == ["kvtierctl", __version__]
     request = {"timestamp": 0, "input_length": 1024, "output_length": 1, "hash_ids": [1, 2]}
     (host.guest.shared / "trace.jsonl").write_text(f"{json.dumps(request)}\n" * 2)
     host.run(

@@ -1,0 +1,3 @@
+"""The floor of live upgrades."""
+
+PREVIOUS_RELEASE = "0.6.0"
