@@ -1,56 +1,75 @@
-"""Opens the text files that users bring: whole, as a JSON document, or streamed in constant memory.
+"""Reads the text files that users bring: whole, as a JSON document, or streamed in constant memory.
 
-Text is UTF-8, with or without a byte order mark, plain or compressed with gzip or zstd. Another encoding is never
-decoded by guess: the error names the line and a command that converts the file. Each function opens its file once
-and never seeks, so pipes work.
+Text is UTF-8, with or without a byte order mark. A file whose name ends in .gz or .zst is decompressed. Each function
+opens its file once and never seeks, so pipes work.
 """
 
 from __future__ import annotations
 
 import codecs
 import contextlib
+import gzip
 import io
+import itertools
 import json
 import re
+import zlib
 from collections.abc import Callable, Generator, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from kvtierd.base.text_source import (
-    HEAD_BYTES,
-    Progress,
-    TextFileError,
-    TextSource,
-    is_clearly_utf8,
-    split_blocks,
-)
 from kvtierd.errors import KvtierError
 
-__all__ = [
-    "CHUNK_BYTES",
-    "MAX_TEXT_BYTES",
-    "BadLine",
-    "Progress",
-    "TextFileError",
-    "encoding_hint",
-    "json_start",
-    "parse_json",
-    "read_chunks",
-    "read_json",
-    "read_lines",
-    "read_text",
-    "reraise_file_errors",
-    "split_lines",
-]
-
 MAX_TEXT_BYTES: Final = 64 * 1024 * 1024
-"""The default limit for a file that is read whole, and for one line of a stream."""
+"""The default limit for a file that is read whole, and for one line of a stream. It counts after decompression."""
 
 CHUNK_BYTES: Final = 1024 * 1024
 MAX_GREETING_LINES: Final = 200
+_ENCODING_HINT: Final = (
+    "save it as UTF-8, or convert it: iconv -f ENCODING -t UTF-8, with an encoding such as GB18030 or UTF-16;"
+    " an archive must be unpacked, unless it is gzip named .gz or zstd named .zst"
+)
 
-BadLine = Callable[[TextFileError], None]
-"""Receives each line's error (``encoding`` or ``long-line``); the line is then read as empty. May raise it."""
+_LFS_POINTER: Final = b"version https://git-lfs.github.com/spec/"
+_CHECKED_BYTES: Final = 4096
+# UTF-16 and UTF-32 without a byte order mark may be valid UTF-8. The zeros that a truncated log has come in long runs.
+_SCATTERED_ZEROS: Final = re.compile(rb"[^\0]\0{1,3}[^\0]")
+
+Progress = Callable[[int], None]
+"""Called with the number of bytes read from the file so far, before decompression."""
+
+
+class TextFileError(KvtierError):
+    """A file, or one line of it, cannot be read as text. Its code is ``file.<kind>``.
+
+    Attributes:
+        kind: ``missing``, ``unreadable``, ``too-large``, ``long-line``, ``encoding`` (binary files too),
+            ``lfs-pointer``, ``damaged``, ``missing-package`` or ``not-json``.
+        problem: The message without the place, such as "is not UTF-8 text".
+        line: Counts from 1; ``None`` if the whole file is meant.
+    """
+
+    def __init__(
+        self, path: Path, kind: str, problem: str, *, line: int | None = None, why: str = "", hint: str = ""
+    ) -> None:
+        place = path if line is None else f"{path}:{line}"
+        super().__init__(f"{place} {problem}", why=why, hint=hint, code=f"file.{kind}")
+        self.path = path
+        self.kind = kind
+        self.problem = problem
+        self.line = line
+
+
+def unreadable_error(path: Path, error: OSError) -> TextFileError:
+    """Returns the error for a file that could not be opened or read."""
+    kind = "unreadable"
+    hint = "check the path and its permissions"
+    if isinstance(error, FileNotFoundError):
+        kind = "missing"
+        hint = "check the path" if path.parent.is_dir() else f"there is no directory {path.parent}"
+    elif isinstance(error, IsADirectoryError):
+        hint = "name a file in it"
+    return TextFileError(path, kind, f"cannot be read: {error.strerror}", hint=hint)
 
 
 @contextlib.contextmanager
@@ -65,6 +84,102 @@ def reraise_file_errors(
         raise error_type(error.message, why=error.why, hint=error.hint, code=chosen) from None
 
 
+@contextlib.contextmanager
+def open_bytes(
+    path: Path, *, progress: Progress | None = None, content: bytes | None = None
+) -> Iterator[io.BufferedReader[Any]]:
+    """Opens a text file's decompressed bytes. A first ``peek`` gives ``CHUNK_BYTES`` of them, also from a pipe.
+
+    ``content`` is read in place of the file.
+
+    Raises:
+        TextFileError: also from within the block, if the file is unreadable, a damaged archive or no text.
+    """
+    try:
+        with path.open("rb") if content is None else io.BytesIO(content) as file:
+            stored = io.BufferedReader(_ProgressReader(file, progress), CHUNK_BYTES)
+            if stored.peek().startswith(_LFS_POINTER):
+                raise TextFileError(
+                    path,
+                    "lfs-pointer",
+                    "is a Git LFS pointer, not the file itself",
+                    why="the repository was cloned without its large files",
+                    hint="git lfs pull, in that repository",
+                )
+            with _decompress(stored, path) as data:
+                if _SCATTERED_ZEROS.search(data.peek(), 0, _CHECKED_BYTES):
+                    why = "it has zero bytes, as UTF-16 and binary files do"
+                    raise TextFileError(path, "encoding", "is not UTF-8 text", why=why, hint=_ENCODING_HINT)
+                yield data
+    except OSError as error:
+        raise unreadable_error(path, error) from None
+
+
+class _ProgressReader(io.RawIOBase):
+    """Counts the bytes that are read from a file, which a pipe cannot tell."""
+
+    def __init__(self, file: io.BufferedIOBase, progress: Progress | None) -> None:
+        self._file = file
+        self._progress = progress
+        self._position = 0
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        count = self._file.readinto(buffer)
+        self._position += count
+        if count and self._progress is not None:
+            self._progress(self._position)
+        return count
+
+
+@contextlib.contextmanager
+def _decompress(stored: io.BufferedReader[Any], path: Path) -> Iterator[io.BufferedReader[Any]]:
+    """Decompresses by the file's suffix. Raises ``TextFileError`` when the block meets damaged data or an early end."""
+    damage: tuple[type[Exception], ...] = ()
+    data = stored
+    if path.suffix.lower() == ".gz":
+        damage = (EOFError, gzip.BadGzipFile, zlib.error)
+        data = io.BufferedReader(gzip.GzipFile(fileobj=stored), CHUNK_BYTES)
+    elif path.suffix.lower() in {".zst", ".zstd"}:
+        zstd = _import_zstd(path)
+        damage = (EOFError, zstd.ZstdError)
+        data = io.BufferedReader(zstd.ZstdFile(stored), CHUNK_BYTES)
+    try:
+        with data:
+            yield data
+    except damage as error:
+        hint = f"compare its size or checksum with the source; if it is not compressed, take {path.suffix} off its name"
+        raise TextFileError(path, "damaged", "is damaged or cut off", why=str(error), hint=hint) from None
+
+
+def _import_zstd(path: Path) -> Any:
+    try:
+        from backports import zstd
+    except ImportError:
+        from kvtierd.base.extras import install_hint
+
+        problem = "is compressed with zstd, which needs the Python package backports.zstd"
+        raise TextFileError(path, "missing-package", problem, hint=install_hint("workload")) from None
+    return zstd
+
+
+def encoding_error(path: Path, error: UnicodeDecodeError, first_line: int) -> TextFileError:
+    """Returns the error for undecodable data that begins in line ``first_line``."""
+    line = first_line + error.object.count(b"\n", 0, error.start)
+    why = f"it has the byte 0x{error.object[error.start]:02x}"
+    return TextFileError(path, "encoding", "is not UTF-8 text", line=line, why=why, hint=_ENCODING_HINT)
+
+
+def decode_text(data: bytes, path: Path, first_line: int = 1) -> str:
+    """Returns the text without a byte order mark. Raises ``TextFileError`` if the data is not UTF-8."""
+    try:
+        return data.decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        raise encoding_error(path, error, first_line) from None
+
+
 def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES, content: bytes | None = None) -> str:
     """Returns the whole text, decompressed, without a byte order mark and with CRLF as LF.
 
@@ -73,17 +188,12 @@ def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES, content: bytes | N
 
     ``content`` is read in place of the file.
     """
-    source = TextSource(path, CHUNK_BYTES, content=content)
-    data = bytearray()
-    for block in source.read_blocks():
-        data += block
-        if len(data) > max_bytes:
-            raise TextFileError(
-                path,
-                "too-large",
-                f"is larger than {max_bytes:,} bytes",
-                hint="check that it is the right file",
-            )
+    with open_bytes(path, content=content) as file:
+        data = file.read(max_bytes + 1)
+    if len(data) > max_bytes:
+        hint = "check that it is the right file"
+        raise TextFileError(path, "too-large", f"is larger than {max_bytes:,} bytes", hint=hint)
+    text = decode_text(data, path)
     zero = data.find(0)
     if zero >= 0:
         raise TextFileError(
@@ -94,23 +204,7 @@ def read_text(path: Path, *, max_bytes: int = MAX_TEXT_BYTES, content: bytes | N
             why="a crash or a full disk leaves them in place of text that was not written",
             hint="restore the file, or remove them and check that nothing is missing",
         )
-    try:
-        return data.decode("utf-8-sig").replace("\r\n", "\n")
-    except UnicodeDecodeError as error:
-        raise source.encoding_error(error, 1) from None
-
-
-def encoding_hint(data: bytes, path: Path) -> str:
-    """Returns advice on converting a file that the caller has read itself; empty if the data is UTF-8."""
-    source = TextSource(path, CHUNK_BYTES)
-    try:
-        source.check_is_text(data[:HEAD_BYTES])
-        data.decode()
-    except TextFileError as error:
-        return error.hint
-    except UnicodeDecodeError as error:
-        return source.encoding_error(error, 1).hint
-    return ""
+    return text.replace("\r\n", "\n")
 
 
 def read_json(path: Path, *, max_bytes: int = MAX_TEXT_BYTES) -> Any:
@@ -166,172 +260,67 @@ def json_start(text: str) -> int:
     return 0
 
 
-def read_chunks(
-    path: Path,
-    *,
-    max_line_bytes: int = MAX_TEXT_BYTES,
-    on_bad_line: BadLine | None = None,
-    progress: Progress | None = None,
-    split_long_lines: bool = False,
-) -> Generator[tuple[int, bytes], None, None]:
-    """Yields the first line's number and valid UTF-8 for chunks of about ``CHUNK_BYTES`` that end at line ends.
+def read_lines(path: Path, *, max_line_bytes: int = MAX_TEXT_BYTES) -> Generator[tuple[int, str], None, None]:
+    """Yields the number (from 1) and text of each line, without its ending.
 
-    CRLF becomes LF. A lone CR stays and may end a chunk, but only LF counts for line numbers, as in ``grep -n``.
-    Dropped are zero bytes, a byte order mark at the start of a line, and a last character that was cut off.
-
-    Args:
-        path: The file or pipe.
-        max_line_bytes: A longer line is bad.
-        on_bad_line: Without it a bad line raises, after the lines above it. UTF-16 and binary files always raise.
-        progress: Called after each block.
-        split_long_lines: Delivers a line longer than a chunk in pieces of whole characters, whatever its length:
-            for a JSON array on one line.
+    Raises ``TextFileError`` as ``open_bytes``, and at a line that is too long or not UTF-8.
     """
-    source = TextSource(path, CHUNK_BYTES, progress)
-    number = 1
-    for piece in _cut_at_line_ends(source.read_blocks(), None if split_long_lines else max_line_bytes):
-        if piece is None:
-            problem = f"is a line longer than {max_line_bytes:,} bytes"
-            hint = "check that it is the right file"
-            _report_or_raise(TextFileError(path, "long-line", problem, line=number, hint=hint), on_bad_line)
+    with open_bytes(path) as file:
+        for number, line in split_lines(file, max_line_bytes):
+            if line is None:
+                problem = f"is a line longer than {max_line_bytes:,} bytes"
+                raise TextFileError(
+                    path, "long-line", problem, line=number, hint="check that it is the right file"
+                )
+            yield number, decode_text(line, path, number).removesuffix("\n")
+
+
+def read_log(path: Path, *, max_line_bytes: int) -> Iterator[str]:
+    """Yields a log in chunks of whole lines. Bytes that are not UTF-8 are replaced, and zero bytes dropped.
+
+    A line that goes on for more than ``max_line_bytes`` after a chunk is cut. Raises ``TextFileError`` as ``open_bytes``.
+    """
+    with open_bytes(path) as file:
+        while chunk := file.read(CHUNK_BYTES):
+            chunk += file.readline(max_line_bytes)
+            if not chunk.endswith(b"\n"):
+                _skip_rest_of_line(file)
+            yield chunk.replace(b"\0", b"").decode("utf-8-sig", errors="replace")
+
+
+def split_lines(file: io.BufferedReader[Any], max_line_bytes: int) -> Iterator[tuple[int, bytes | None]]:
+    """Yields each line's number and bytes, with LF for any line ending; ``None`` for a line that is too long.
+
+    Only LF counts for the numbers, as in ``grep -n``. Zero bytes, which a truncated file has, are dropped.
+    """
+    for number in itertools.count(1):
+        line = file.readline(max_line_bytes + 1)
+        if not line:
+            return
+        if len(line) > max_line_bytes and not line.endswith(b"\n"):
+            yield number, None
+            _skip_rest_of_line(file)
             continue
-        chunk = piece.replace(b"\r\n", b"\n") if b"\r" in piece else piece
-        if chunk.isascii():
-            yield number, chunk
-        else:
-            chunk = chunk.removeprefix(codecs.BOM_UTF8).replace(b"\n" + codecs.BOM_UTF8, b"\n")
-            yield from _split_at_invalid_lines(chunk, number, source, on_bad_line)
-        number += _count_lines(chunk)
+        if b"\0" in line:
+            line = line.translate(None, b"\0")
+        if b"\r" in line:
+            yield from ((number, part + b"\n") for part in line.splitlines())
+        elif line:
+            yield number, line
 
 
-def _count_lines(chunk: bytes) -> int:
-    """Returns the number of LF bytes.
-
-    ``find`` is several times as fast as ``count`` on long lines, as datasets have them.
-    """
-    at = 0
-    # If lines are left after one search for each 4 KiB, they are short, and ``count`` does the rest.
-    tries = len(chunk) // 4096
-    for line_count in range(tries):
-        line_end = chunk.find(b"\n", at)
-        if line_end < 0:
-            return line_count
-        at = line_end + 1
-    return tries + chunk.count(b"\n", at)
+def _skip_rest_of_line(file: io.BufferedReader[Any]) -> None:
+    while piece := file.readline(CHUNK_BYTES):
+        if piece.endswith(b"\n"):
+            return
 
 
-def read_lines(
-    path: Path,
-    *,
-    max_line_bytes: int = MAX_TEXT_BYTES,
-    on_bad_line: BadLine | None = None,
-    progress: Progress | None = None,
-) -> Generator[tuple[int, bytes], None, None]:
-    """Yields the number (from 1) and valid UTF-8 of each line, without its ending; see ``read_chunks``."""
-    for first, chunk in read_chunks(
-        path, max_line_bytes=max_line_bytes, on_bad_line=on_bad_line, progress=progress
-    ):
-        yield from split_lines(first, chunk)
-
-
-def split_lines(first: int, chunk: bytes) -> Iterator[tuple[int, bytes]]:
-    """Yields the number and content of each line of a chunk. Lines that a lone CR separates share a number."""
-    lines = enumerate(io.BytesIO(chunk), first)  # several times as fast as split() on long lines
-    if b"\r" in chunk:
-        return ((number, part) for number, line in lines for part in line.splitlines())
-    return ((number, line.removesuffix(b"\n")) for number, line in lines)
-
-
-def _report_or_raise(error: TextFileError, on_bad_line: BadLine | None) -> None:
-    if on_bad_line is None:
-        raise error from None
-    on_bad_line(error)
-
-
-def _split_at_invalid_lines(
-    chunk: bytes, first: int, source: TextSource, on_bad_line: BadLine | None
-) -> Iterator[tuple[int, bytes]]:
-    """Yields the chunk's valid UTF-8 parts with their first line numbers, and reports and empties each bad line.
-
-    Sets ``source.has_utf8`` when some text is clearly UTF-8.
-    """
+def decode_chunks(file: io.BufferedReader[Any], path: Path) -> Iterator[str]:
+    """Yields the text in chunks, however long its lines are. Raises ``TextFileError`` where it is not UTF-8."""
+    line = 1
     try:
-        chunk.decode()
-        source.has_utf8 = source.has_utf8 or is_clearly_utf8(chunk[:HEAD_BYTES])
-    except UnicodeDecodeError:
-        valid_lines: list[bytes] = []
-        for number, line in enumerate(io.BytesIO(chunk), first):
-            try:
-                line.decode()
-                valid_lines.append(line)
-                source.has_utf8 = source.has_utf8 or is_clearly_utf8(line)
-            except UnicodeDecodeError as error:
-                if valid_lines:
-                    yield first, b"".join(valid_lines)
-                _report_or_raise(source.encoding_error(error, number), on_bad_line)
-                # Only the end of the bad line is kept, so that later lines keep their numbers.
-                first = number
-                valid_lines = [b"\n"] if line.endswith(b"\n") else []
-        chunk = b"".join(valid_lines)
-    if chunk:
-        yield first, chunk
-
-
-def _cut_at_line_ends(blocks: Iterator[bytes], max_line_bytes: int | None) -> Iterator[bytes | None]:
-    """Regroups blocks into whole lines, with ``None`` in place of the content of a line that is too long.
-
-    Drops zero bytes, and a last character that is cut off.
-
-    Without a limit, a line longer than a chunk comes in pieces of whole characters.
-    """
-    # No slice is longer than the limit, so only a line that spans slices can exceed it.
-    step = min(max_line_bytes or CHUNK_BYTES, CHUNK_BYTES)
-    pending = bytearray()  # the start of a line whose end has not come yet
-    skipping = False  # inside a line that was reported as too long
-    for raw in split_blocks(blocks, step):
-        block = raw.translate(None, b"\0") if b"\0" in raw else raw
-        if pending.endswith(b"\r"):  # perhaps half of a CRLF
-            block = b"\r" + block
-            pending.pop()
-        if max_line_bytes and not skipping:
-            room_bytes = max_line_bytes - len(pending)
-            if len(block) > room_bytes and _first_line_bytes(block) > room_bytes:
-                yield None
-                skipping = True
-        if skipping:
-            pending.clear()
-            block = block[_first_line_bytes(block) :]
-            skipping = not block  # the line goes on in the next block
-        cut = _whole_lines_bytes(block)
-        if cut:
-            yield b"".join((pending, memoryview(block)[:cut]))
-            pending.clear()
-        pending += block[cut:]
-        if not max_line_bytes and len(pending) > step:
-            piece = _whole_characters(pending).removesuffix(b"\r")
-            del pending[: len(piece)]
-            yield piece
-    if last := _whole_characters(pending):
-        yield last
-
-
-def _first_line_bytes(block: bytes) -> int:
-    """Returns the length up to the first CR or LF, or of the whole block."""
-    line_ends = (block.find(b"\n"), block.find(b"\r"))
-    return min((offset for offset in line_ends if offset >= 0), default=len(block))
-
-
-def _whole_lines_bytes(block: bytes) -> int:
-    """Returns the length through the last line end. A final CR does not count, since an LF may follow."""
-    after_last_lf = block.rfind(b"\n") + 1
-    after_last_cr = block.rfind(b"\r", after_last_lf, -1) + 1
-    return max(after_last_lf, after_last_cr)
-
-
-def _whole_characters(data: bytearray) -> bytes:
-    """Returns the data without a last character that is cut off."""
-    # A character has at most four bytes, so a cut one has at most three. The decoder leaves those unconsumed.
-    tail = bytes(data[-3:])
-    _, consumed_bytes = codecs.utf_8_decode(tail, "ignore", False)
-    incomplete = len(tail) - consumed_bytes
-    return bytes(data[: len(data) - incomplete])
+        for text in codecs.iterdecode(iter(lambda: file.read(CHUNK_BYTES), b""), "utf-8-sig"):
+            yield text
+            line += text.count("\n")
+    except UnicodeDecodeError as error:
+        raise encoding_error(path, error, line) from None

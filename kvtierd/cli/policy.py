@@ -265,7 +265,7 @@ def simulate(
     from kvtierd.policy.simulate import parse_recording, simulate_policy
 
     with reraise_file_errors(UsageError):
-        lines = (line.decode() for _, line in read_lines(file))
+        lines = (line for _, line in read_lines(file))
         first = next(lines, "")  # a wrong FILE is reported before wrong settings
         played = simulate_policy(
             parse_recording(chain([first], lines)), load_selected_settings(settings).policy

@@ -10,8 +10,7 @@ from pathlib import Path
 
 from kvtierd.base.accounts import Account, find_account, find_non_root_writer
 from kvtierd.base.openat import opener, stat_components
-from kvtierd.base.text_files import TextFileError, read_text
-from kvtierd.base.text_source import unreadable_error
+from kvtierd.base.text_files import TextFileError, read_text, unreadable_error
 from kvtierd.errors import HostError, KvtierError
 from kvtierd.host.mounted_paths import MAX_TEXT_BYTES, inspect_path
 

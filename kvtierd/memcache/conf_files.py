@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Callable
 from pathlib import Path
 
 from kvtierd.base.tasks import suppress_and_log
-from kvtierd.base.text_files import encoding_hint
 from kvtierd.errors import ConfError, KvtierError
 from kvtierd.mmc_conf.detect import detect_kind, kind_by_name
 from kvtierd.mmc_conf.files import check_content
@@ -72,12 +70,7 @@ def check_conf_file(
         raise ConfError(
             f"{file} is larger than {MAX_FILE_BYTES} bytes: not a MemCache file", code="conf.too-large"
         )
-    problems = [
-        dataclasses.replace(problem, hint=encoding_hint(data, file) or problem.hint)
-        if problem.code == "encoding"
-        else problem
-        for problem in check_content(data, str(file), kind, version, path_info=look_up_path, a3=a3)
-    ]
+    problems = check_content(data, str(file), kind, version, path_info=look_up_path, a3=a3)
     if kind not in {"meta", "local"}:  # SGLang opens its files itself and follows links
         return tuple(problems)
     return (*check_conf_path(str(file), path_info), *problems)

@@ -60,7 +60,7 @@ def load_subject(options: PluginOptions) -> tuple[Subject | None, str]:
     try:
         driver = installed.driver(options.name)
         metrics = tuple(read_text(p) for p in options.metrics_files)
-        lines = tuple(line.decode() for p in options.output_files for _, line in read_lines(p))
+        lines = tuple(line for p in options.output_files for _, line in read_lines(p))
         args = {}
         for path in options.args_files:
             args.update(tomllib.loads(read_text(path)))

@@ -14,8 +14,8 @@ def import_optional(module: str, purpose: str) -> Any:
     """Imports and returns an optional module.
 
     Args:
-        module: Its dotted name, for example ``zstandard``.
-        purpose: Completes the phrase "is needed to", for example ``read .zst files``.
+        module: Its dotted name, for example ``orjson``.
+        purpose: Completes the phrase "is needed to", for example ``read datasets``.
 
     Raises:
         WorkloadError: ``workload.missing-package``.

@@ -66,7 +66,7 @@ def convert(
         typer.Option(
             "--input",
             metavar="FILE...",
-            help="JSON, JSON lines, CSV or a vLLM log; gzip and zstd too.  [default: multi_news.jsonl]",
+            help="JSON, JSON lines, CSV or a vLLM log; .gz and .zst too.  [default: multi_news.jsonl]",
         ),
     ] = None,
     output: Annotated[Path, typer.Option(help="The file to write.")] = Path("test_py_multi_news.jsonl"),

@@ -42,7 +42,9 @@ class CsvHeader(NamedTuple):
 def find_header(head: str, columns: Iterable[str]) -> CsvHeader | None:
     """Returns the first line near the top that names a field of a known form or of ``columns``, or ``None``."""
     wanted = {_normalize_column_name(column): column for column in columns}
-    for number, line in enumerate(re.split(r"[\r\n]", head, maxsplit=_MAX_TITLE_LINES)[:_MAX_TITLE_LINES], 1):
+    for number, line in enumerate(
+        re.split(r"\r\n?|\n", head, maxsplit=_MAX_TITLE_LINES)[:_MAX_TITLE_LINES], 1
+    ):
         delimiter = max(",;\t|", key=line.count)
         cells = next(csv.reader([line[:65536]], delimiter=delimiter, skipinitialspace=True), [])
         fields = [wanted.get(field, field) for field in map(_normalize_column_name, cells)]
@@ -57,7 +59,7 @@ def find_header(head: str, columns: Iterable[str]) -> CsvHeader | None:
 
 
 def read(
-    lines: Iterator[tuple[int, bytes]], header: CsvHeader, path: Path, skips: Skips
+    lines: Iterator[tuple[int, str]], header: CsvHeader, path: Path, skips: Skips
 ) -> Iterator[tuple[str, dict[str, Any] | None]]:
     """Yields the location and record of each row below the header. An empty cell is ``None``.
 
@@ -69,7 +71,7 @@ def read(
         WorkloadError: ``dataset.csv``.
     """
     csv.field_size_limit(MAX_TEXT_BYTES)
-    texts = (line.decode() for _, line in itertools.islice(lines, header.line, None))
+    texts = (line for _, line in itertools.islice(lines, header.line, None))
     rows = csv.reader(texts, delimiter=header.delimiter, strict=True, skipinitialspace=True)
     number = header.line + 1
     try:

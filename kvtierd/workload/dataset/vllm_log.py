@@ -30,7 +30,7 @@ _MAX_TOKENS: Final = re.compile(r"\bmax_tokens=(\d{1,9})")
 # "INFO 07-01 15:19:55", also with colour codes between the level and the date.
 _TIME: Final = re.compile(r"(?:INFO|DEBUG|WARNING)\S* \S*?(\d\d-\d\d \d\d:\d\d:\d\d(?:\.\d+)?)")
 # "max_log_len=100" or "'max_log_len': 100"
-_MAX_LOG_LEN: Final = re.compile(rb"max_log_len(?:=|': )(\d{1,9})")
+_MAX_LOG_LEN: Final = re.compile(r"max_log_len(?:=|': )(\d{1,9})")
 
 
 def is_log(head: str) -> bool:
@@ -42,15 +42,15 @@ def is_log(head: str) -> bool:
     return len(timed_lines) >= _MIN_LOG_LINES
 
 
-def read(lines: Iterator[tuple[int, bytes]], name: str, skips: Skips) -> Iterator[tuple[str, dict[str, Any]]]:
+def read(lines: Iterator[tuple[int, str]], name: str, skips: Skips) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yields the location and record of each request that was logged with its prompt or token ids."""
     pending: dict[str, tuple[str, dict[str, Any]]] = {}
     max_log_len = -1  # no limit was logged; no prompt has this length
     first_other_line = ""
     has_requests = False
     for number, raw in lines:
-        # Other lines are not decoded. The test covers both "Request" and "request".
-        line = _unwrap_json_log_line(raw.decode()) if b"equest" in raw else ""
+        # Other lines are not parsed. The test covers both "Request" and "request".
+        line = _unwrap_json_log_line(raw) if "equest" in raw else ""
         if (match := _REQUEST.search(line)) is None:
             if limit := _MAX_LOG_LEN.search(raw):
                 max_log_len = int(limit[1])

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import json
 from pathlib import Path
 from typing import Any, Final
 
@@ -49,27 +48,23 @@ def read_config_figure(
 def _read_json_object(path: Path, max_bytes: int, notes: list[str]) -> dict[str, Any]:
     """Returns the file's JSON object. Raises ``WorkloadError`` if the file is unreadable or has no object.
 
-    Engines take plain UTF-8 JSON only. A file in another form is read all the same, and adds a warning to ``notes``.
+    Engines take plain JSON only. A file with a BOM or a greeting is read all the same, and adds a warning to ``notes``.
     """
-    document = None
-    loadable = True
-    with contextlib.suppress(OSError, ValueError, RecursionError):  # read_json says what is wrong
-        if path.is_file() and path.stat().st_size <= max_bytes:
-            content = path.read_bytes()
-            loadable = False  # stays so if the next line raises
-            document = json.loads(content)  # UTF-16 too, which is unambiguous in JSON
-            loadable = json.detect_encoding(content) == "utf-8"
-    if document is None:
-        with reraise_file_errors(WorkloadError, "sizing.config", _ERROR_CODES):
-            document = read_json(path, max_bytes=max_bytes)
+    with reraise_file_errors(WorkloadError, "sizing.config", _ERROR_CODES):
+        document = read_json(path, max_bytes=max_bytes)
     if not isinstance(document, dict):
         raise WorkloadError(
             f"{path} is not a model's configuration: it is not a JSON object",
             hint="give the file as it came with the model",
             code="sizing.config",
         )
-    if not loadable:
+    if path.is_file() and not _begins_with_object(path):
         notes.append(
             f"an engine cannot load {path.name} as it is: it needs the JSON alone, in UTF-8 without a BOM"
         )
     return document
+
+
+def _begins_with_object(path: Path) -> bool:
+    with path.open("rb") as file:
+        return file.read(4096).lstrip().startswith(b"{")

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import os
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
 from kvtierd.base.http import HttpError, http_request
-from kvtierd.base.text_files import TextFileError, read_chunks, read_text, reraise_file_errors
+from kvtierd.base.text_files import read_log, read_text, reraise_file_errors
 from kvtierd.errors import WorkloadError
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.workload.dataset.records import TEXT_ERROR_CODES
@@ -32,7 +31,7 @@ def read_log_figure(
     engine: str | None = None,
     need_bytes: bool = True,
 ) -> TokenFigure:
-    """Returns the bytes per token that an engine's log, plain or compressed, shows. Bad lines only add a note.
+    """Returns the bytes per token that an engine's log, plain or compressed, shows.
 
     Without ``cards``, an unreadable file raises the ``UsageError`` that asks for the cards.
 
@@ -43,27 +42,10 @@ def read_log_figure(
     if cards is None and not os.access(path, os.R_OK):
         raise unknown_cards_error()
     log = EngineLog(drivers)
-    bad_lines = 0
-    first: TextFileError | None = None
-
-    def count_bad_line(error: TextFileError) -> None:
-        """Counts an unreadable line and keeps the first such error."""
-        nonlocal first, bad_lines
-        first = first or error
-        bad_lines += 1
-
     with reraise_file_errors(WorkloadError, "dataset.unreadable", TEXT_ERROR_CODES):
-        for _, chunk in read_chunks(path, max_line_bytes=_MAX_LINE_BYTES, on_bad_line=count_bad_line):
-            log.add(chunk.decode())
-    skipped = f"lines left out: {bad_lines:,}; {first.message}: {first.hint}" if first else ""
-    try:
-        figure = log.compute_figure(
-            cards=cards, block_tokens=block_tokens, engine=engine, need_bytes=need_bytes
-        )
-    except WorkloadError as error:
-        why = "; ".join(filter(None, (error.why, skipped)))
-        raise WorkloadError(error.message, why=why, hint=error.hint, code=error.stable_code) from None
-    return dataclasses.replace(figure, notes=(*figure.notes, skipped)) if skipped else figure
+        for text in read_log(path, max_line_bytes=_MAX_LINE_BYTES):
+            log.add(text)
+    return log.compute_figure(cards=cards, block_tokens=block_tokens, engine=engine, need_bytes=need_bytes)
 
 
 def read_metrics_figure(url_or_path: str, drivers: Mapping[str, EngineDriver], *, cards: int) -> TokenFigure:

@@ -70,7 +70,7 @@ def read_trace(
     """Reads a whole dataset or trace, and returns its block references and statistics.
 
     Args:
-        path: The file; gzip and zstd are unpacked.
+        path: The file; .gz and .zst are unpacked.
         block_tokens: The engine's block size in tokens.
         skips: Counts what could not be used.
         form: ``None``: detected from the first record.

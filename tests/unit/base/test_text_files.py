@@ -1,21 +1,24 @@
 import gzip
 import lzma
 import os
-import subprocess
+import sys
+import tracemalloc
 from pathlib import Path
 from unittest import mock
 
 import pytest
-import zstandard
+from backports import zstd
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvtierd.base import text_files
 from kvtierd.base.text_files import (
     TextFileError,
-    read_chunks,
+    decode_chunks,
+    open_bytes,
     read_json,
     read_lines,
+    read_log,
     read_text,
     reraise_file_errors,
 )
@@ -23,13 +26,15 @@ from kvtierd.errors import WorkloadError
 from kvtierd.node.planning.inputs import read_inventory
 
 BOM = b"\xef\xbb\xbf"
+PACKINGS = [(bytes, ""), (gzip.compress, ".1.gz"), (zstd.compress, ".zst")]
 
 
 @pytest.fixture(scope="module")
 def file(tmp_path_factory):
-    path = tmp_path_factory.mktemp("text") / "it's mine.txt"
+    directory = tmp_path_factory.mktemp("text")
 
-    def write(data):
+    def write(data, suffix=""):
+        path = directory / f"it's mine.txt{suffix}"
         path.write_bytes(data)
         return path
 
@@ -42,77 +47,113 @@ def error_of(read, path, **options):
     return raised.value
 
 
-@pytest.mark.parametrize("pack", [bytes, gzip.compress, zstandard.compress])
-def test_concatenated_and_truncated_logs_from_a_pipe(pack):
-    data = pack(b"\0" * 5000 + b"one\r\ntwo\rthree\n") + pack(BOM + "中文".encode()[:-1])
+def log_of(path, max_line_bytes=1000):
+    return "".join(read_log(path, max_line_bytes=max_line_bytes))
+
+
+def chunks_of(path):
+    with open_bytes(path) as stream:
+        return list(decode_chunks(stream, path))
+
+
+@pytest.mark.parametrize(("pack", "suffix"), PACKINGS)
+def test_a_bom_crlf_and_compression_change_nothing(file, pack, suffix):
+    path = file(pack(BOM + b"one\r\n") + pack("中文\r\n".encode()), suffix)
+    assert read_text(path) == "one\n中文\n"
+    assert list(read_lines(path)) == [(1, "one"), (2, "中文")]
+    assert log_of(path).splitlines() == ["one", "中文"]
+
+
+def test_concatenated_and_truncated_lines_from_a_pipe():
     reader, writer = os.pipe()
-    os.write(writer, data)
+    os.write(writer, b"\0" * 5000 + b"one\r\ntwo\rthree\n" + BOM + b"four\n\0\0")
     os.close(writer)
-    positions = []
-    lines = list(read_lines(Path(f"/dev/fd/{reader}"), progress=positions.append))
+    lines = list(read_lines(Path(f"/dev/fd/{reader}")))
     os.close(reader)
-    assert lines == [(1, b"one"), (2, b"two"), (2, b"three"), (3, "中".encode())]
-    assert positions == [len(data)]
+    assert lines == [(1, "one"), (2, "two"), (2, "three"), (3, "four")]
 
 
 @pytest.mark.slow
 @settings(max_examples=150, deadline=None, derandomize=True)
 @given(st.lists(st.text("a中😀", max_size=6)), st.sampled_from(["\n", "\r\n"]), st.integers(1, 30))
 def test_chunk_borders_change_nothing(file, texts, ending, size):
-    path, bad = file("".join(text + ending for text in texts).encode()), []
+    whole = "".join(text + ending for text in texts)
+    path = file(whole.encode())
     with mock.patch.object(text_files, "CHUNK_BYTES", size):
-        found = list(read_lines(path, max_line_bytes=10, on_bad_line=bad.append))
-        pieces = [chunk.decode() for _, chunk in read_chunks(path, split_long_lines=True)]
-    lines = list(enumerate((text.encode() for text in texts), 1))
-    assert found == [(number, line if len(line) <= 10 else b"") for number, line in lines]
-    assert [error.line for error in bad] == [number for number, line in lines if len(line) > 10]
-    assert "".join(pieces) == "".join(text + "\n" for text in texts)
+        assert list(read_lines(path)) == list(enumerate(texts, 1))
+        assert "".join(chunks_of(path)) == log_of(path) == whole
 
 
-@pytest.mark.parametrize(("read", "pack"), [(read_text, bytes), (read_lines, gzip.compress)])
+@pytest.mark.parametrize("read", [read_text, read_lines, log_of, chunks_of])
 @pytest.mark.parametrize(
-    ("data", "line", "text"),
+    "data",
     [
-        *(
-            ("ab\n中文\n".encode(name), 1, "ab\n中文\n")
-            for name in ("utf-16", "utf-16-le", "utf-16-be", "utf-32")
-        ),
-        ("ab\n中文的问题\n".encode("gbk"), 2, "ab\n中文的问题\n"),
-        ("ab\n“Größe” für\n".encode("cp1252"), 2, "ab\n“Größe” für\n"),
-        ("ab\nGröße\n".encode("latin-1"), 2, "ab\nGröße\n"),
-        ("中文\n".encode() + b"a\xffb\n", 2, "中文\nab\n"),
+        *("ab\n".encode(name) for name in ("utf-16", "utf-16-le", "utf-16-be", "utf-32", "utf-32-be")),
+        lzma.compress(b"text", preset=0),
     ],
 )
-def test_the_suggested_command_converts_the_file(file, read, pack, data, line, text):
-    path = file(pack(data))
-    error = error_of(read, path)
-    assert (error.kind, error.line) == ("encoding", line)
-    converted = path.with_suffix(".utf8.txt")
-    converted.unlink(missing_ok=True)
-    subprocess.run(["sh", "-c", error.hint.partition(": ")[2]], check=False, timeout=30)
-    assert read_text(converted) == text
+def test_wide_encodings_and_other_archives_are_not_utf8(file, read, data):
+    error = error_of(read, file(data))
+    assert (error.kind, error.problem) == ("encoding", "is not UTF-8 text")
 
 
-def test_bad_lines_can_be_reported_one_by_one(file):
-    bad = []
-    lines = read_lines(file(b"a\n\xff\n\xfe\nb"), on_bad_line=bad.append)
-    assert list(lines) == [(1, b"a"), (2, b""), (3, b""), (4, b"b")]
-    assert [error.line for error in bad] == [2, 3]
+@pytest.mark.parametrize("read", [read_text, read_lines, chunks_of])
+@pytest.mark.parametrize("data", ["ab\ncd\n中文的问题\n".encode("gbk"), "ab\ncd\nGröße\n".encode("latin-1")])
+def test_the_line_that_is_not_utf8_is_named(file, read, data):
+    with mock.patch.object(text_files, "CHUNK_BYTES", 4):
+        error = error_of(read, file(data))
+    assert (error.kind, error.problem, error.line) == ("encoding", "is not UTF-8 text", 3)
 
 
+def test_a_log_is_read_despite_bad_bytes(file):
+    assert log_of(file(b"a\n\0\0\0\0\0caf\xe9\n\xe4\xb8")) == "a\ncaf\ufffd\n\ufffd"
+
+
+@pytest.mark.parametrize("read", [read_text, read_lines, log_of, chunks_of])
 @pytest.mark.parametrize(
-    ("data", "kind"),
+    ("data", "suffix", "kind"),
     [
-        (gzip.compress(b"text", mtime=0)[:-3], "damaged"),
-        (zstandard.compress(b"text")[:-1], "damaged"),
-        (b"a = 1\n\0\0\0", "damaged"),
-        (lzma.compress(b"text", preset=0), "encoding"),
-        (b"version https://git-lfs.github.com/spec/v1\n", "lfs-pointer"),
-        (gzip.compress(b"x" * 101, mtime=0), "too-large"),
+        (gzip.compress(b"text", mtime=0)[:-3], ".gz", "damaged"),
+        (zstd.compress(b"text")[:-1], ".zst", "damaged"),
+        (b"text", ".gz", "damaged"),
+        (b"text", ".zst", "damaged"),
+        (b"version https://git-lfs.github.com/spec/v1\n", "", "lfs-pointer"),
+        (b"version https://git-lfs.github.com/spec/v1\n", ".gz", "lfs-pointer"),
     ],
 )
-def test_files_that_are_refused(file, data, kind):
-    assert error_of(read_text, file(data), max_bytes=100).kind == kind
+def test_files_that_are_refused(file, read, data, suffix, kind):
+    assert error_of(read, file(data, suffix)).kind == kind
+
+
+@pytest.mark.parametrize(("pack", "suffix"), PACKINGS[1:])
+def test_an_archive_that_is_cut_after_the_first_chunk(file, pack, suffix):
+    path = file(pack(b"line\n" * 500_000)[:-2], suffix)
+    assert error_of(log_of, path).kind == "damaged"
+
+
+def test_zero_bytes_in_a_document_are_damage(file):
+    error = error_of(read_text, file(b"a = 1\n\0\0\0"))
+    assert (error.kind, error.line) == ("damaged", 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("pack", "suffix"), PACKINGS)
+def test_limits_bound_the_memory_for_one_endless_line(file, pack, suffix):
+    path = file(pack(b"x" * 40_000_000 + b"\nend\n"), suffix)
+    tracemalloc.start()
+    try:
+        assert error_of(read_text, path, max_bytes=100).kind == "too-large"
+        assert error_of(read_lines, path, max_line_bytes=100).kind == "long-line"
+        assert log_of(path).lstrip("x") == "end\n"
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 15_000_000
+
+
+def test_zstd_without_its_package_names_the_package(file, monkeypatch):
+    monkeypatch.setitem(sys.modules, "backports", None)
+    assert error_of(read_text, file(zstd.compress(b"text"), ".zst")).kind == "missing-package"
 
 
 @pytest.mark.parametrize("above", [b"", BOM, b"Welcome\r\n\r\n[sudo] password:\n[2026-01-01] {ok}\n[1] 42\n"])

@@ -224,7 +224,6 @@ def test_prompts_zero_bytes_and_other_encodings_change_nothing(size):
     ]
     answer = size(["\0" * 5000, "caf\udce9 ", *vllm(), *noise])
     assert answer["bytes_per_token"] == 128 * KIB
-    assert Mentions("engine.log:2", "iconv") in answer["notes"]
 
 
 def test_a_driver_without_markers_sees_every_line():

@@ -121,7 +121,7 @@ def test_no_line_is_shown_that_fails_guesses_or_holds_a_secret(kind, text):
 
 @pytest.mark.parametrize(
     ("encoding", "newline"),
-    [("utf-8-sig", "\r\n"), ("utf-16", "\n"), ("utf-16-le", "\n"), ("gbk", "\n"), ("utf-8", "\r")],
+    [("utf-8-sig", "\r\n"), ("utf-8", "\r")],
 )
 def test_conversion_commands_work(tmp_path, encoding, newline):
     text, file = conf("meta") + "ock.mmc.kv_events.model_name = 模型\n", tmp_path / "my file.txt"

@@ -4,7 +4,7 @@ import os
 from pathlib import Path
 
 import pytest
-import zstandard
+from backports import zstd
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -64,10 +64,15 @@ def test_multi_turn_is_read_back_as_conversations(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "pack", [gzip.compress, zstandard.compress, lambda data: b"\xef\xbb\xbf" + data.replace(b"\n", b"\r\n")]
+    ("pack", "name"),
+    [
+        (gzip.compress, "d.gz"),
+        (zstd.compress, "d.zst"),
+        (lambda data: b"\xef\xbb\xbf" + data.replace(b"\n", b"\r\n"), "d"),
+    ],
 )
-def test_packed_input_gives_the_same_output(tmp_path, pack):
-    packed = tmp_path / "packed"
+def test_packed_input_gives_the_same_output(tmp_path, pack, name):
+    packed = tmp_path / name
     packed.write_bytes(pack((DATA / "first.jsonl").read_bytes()))
     for source, out in ((DATA / "first.jsonl", "a"), (packed, "b")):
         convert(ConvertOptions(inputs=(source,), output=tmp_path / out))

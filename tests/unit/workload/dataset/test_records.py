@@ -2,7 +2,7 @@ import gzip
 import json
 
 import pytest
-import zstandard
+from backports import zstd
 
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.dataset.records import Skips, read_records
@@ -12,8 +12,9 @@ def records(path, skips=None, **more):
     return [record for _, record in read_records(path, skips or Skips(), **more)]
 
 
-def write(tmp_path, content: bytes, name="d.jsonl"):
-    path = tmp_path / name
+def write(tmp_path, content: bytes):
+    suffix = {b"\x1f\x8b": ".gz", b"\x28\xb5": ".zst"}.get(content[:2], "")
+    path = tmp_path / f"d.jsonl{suffix}"
     path.write_bytes(content)
     return path
 
@@ -32,8 +33,8 @@ TEXT = "".join(json.dumps(line, ensure_ascii=False) + "\n" for line in LINES).en
         b"\n \n" + TEXT.replace(b"\n", b"\n\n"),
         gzip.compress(TEXT),
         gzip.compress(TEXT[:500]) + gzip.compress(TEXT[500:]),
-        zstandard.compress(TEXT),
-        zstandard.compress(TEXT[:500]) + zstandard.compress(TEXT[500:]),
+        zstd.compress(TEXT),
+        zstd.compress(TEXT[:500]) + zstd.compress(TEXT[500:]),
         json.dumps(LINES).encode(),
         b"\xef\xbb\xbf \n" + json.dumps(LINES, indent=2, ensure_ascii=False).encode(),
         gzip.compress(json.dumps(LINES).encode()),
@@ -57,11 +58,26 @@ def test_records_larger_than_a_chunk_and_split_over_chunks(tmp_path):
     assert records(write(tmp_path, "\n".join(map(json.dumps, big)).encode())) == big
 
 
-def test_a_long_line_with_a_bad_byte_is_left_out_whole(tmp_path):
-    content = b'{"a": 1}\n{"b": "' + b"x" * 2_500_000 + b"\xff" + b"x" * 2_500_000 + b'"}\n{"c": 3}'
+def test_a_line_that_is_not_utf8_is_an_error_with_its_place(tmp_path):
+    with pytest.raises(WorkloadError, match=r"d\.jsonl:2 is not UTF-8") as caught:
+        records(write(tmp_path, '{"a": 1}\n{"b": "缓存"}'.encode("gbk")))
+    assert caught.value.stable_code == "dataset.encoding"
+
+
+def test_a_last_line_that_is_cut_inside_a_character_is_left_out(tmp_path):
     skips = Skips()
-    assert records(write(tmp_path, content), skips) == [{"a": 1}, {"c": 3}]
-    assert skips.as_dict() == {"not UTF-8": {"count": 1, "first": "d.jsonl:2"}}
+    assert records(write(tmp_path, '{"a": 1}\n{"b": "缓存'.encode()[:-1]), skips) == [{"a": 1}]
+    assert skips.as_dict() == {"not JSON": {"count": 1, "first": "d.jsonl:2"}}
+
+
+def test_a_log_of_requests_is_read_despite_bad_bytes(tmp_path):
+    log = b"caf\xe9\nINFO 07-01 15:19:55 Received request 1: prompt: 'Hi', params: max_tokens=5\n"
+    assert [record["prompt"] for record in records(write(tmp_path, log))] == ["Hi"]
+
+
+def test_a_document_as_python_writes_it(tmp_path):
+    written = [{"hash": 2**64 - 1, "score": float("inf"), "text": "\ud83d中 \ude00"}]
+    assert records(write(tmp_path, json.dumps(written).encode())) == written
 
 
 @pytest.mark.parametrize("delimiter", ",;\t")
@@ -86,7 +102,7 @@ def test_a_greeting_above_a_document_is_counted(tmp_path):
 
 
 def test_what_is_left_out_is_counted_with_its_first_place(tmp_path):
-    content = b'{"a": 1}\n[1]\nnonsense\n{"a": \xff}\n"text"\n{"b": NaN}\n' + b"[" * 5000 + b"\n"
+    content = b'{"a": 1}\n[1]\nnonsense\n"text"\n{"b": NaN}\n' + b"[" * 5000 + b"\n"
     skips = Skips()
     kept = records(write(tmp_path, content), skips)
     assert kept[0] == {"a": 1}
@@ -94,7 +110,6 @@ def test_what_is_left_out_is_counted_with_its_first_place(tmp_path):
     assert skips.as_dict() == {
         "not a JSON object": {"count": 2, "first": "d.jsonl:2"},
         "not JSON": {"count": 2, "first": "d.jsonl:3"},
-        "not UTF-8": {"count": 1, "first": "d.jsonl:4"},
     }
     assert "2 x not a JSON object (first: d.jsonl:2)" in list(skips.lines())
 
@@ -118,7 +133,7 @@ def test_a_line_of_just_the_limit_is_read(tmp_path):
         ('{"a": 1}\n'.encode("utf-16"), "dataset.encoding"),
         (b"\x7fELF\2\1\1" + bytes(9) + b"\3\0>\0\1\0\0\0\x10\0\0\0@\0", "dataset.encoding"),
         (gzip.compress(TEXT)[:-20], "dataset.damaged"),
-        (zstandard.compress(TEXT)[:-5], "dataset.damaged"),
+        (zstd.compress(TEXT)[:-5], "dataset.damaged"),
         (b"\x28\xb5\x2f\xfd" + b"x" * 50, "dataset.damaged"),
         (b'[{"a": 1}, {"b": ', "dataset.array"),
         ('[\n{"a": 1}\n,{"a": "缓存"}\n]'.encode("gbk"), "dataset.encoding"),

@@ -66,9 +66,7 @@ def test_a_bad_quantisation_file_is_named_and_dtype_gets_past_it(tmp_path, text,
     assert read(tmp_path, "bf16").bytes_per_token == 1024
 
 
-@pytest.mark.parametrize(
-    ("above", "encoding"), [("", "utf-8"), ("", "utf-8-sig"), ("", "utf-16"), ("Hello\n", "ascii")]
-)
+@pytest.mark.parametrize(("above", "encoding"), [("", "utf-8"), ("", "utf-8-sig"), ("Hello\n", "ascii")])
 def test_a_copy_that_no_engine_loads_is_sized_with_a_note(tmp_path, above, encoding):
     (tmp_path / "config.json").write_text(above + CONFIG, encoding=encoding)
     figure = read(tmp_path)
