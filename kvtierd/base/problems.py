@@ -6,6 +6,7 @@ A component declares its kinds at the top of its module. ``docs/problems.md`` is
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterable
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -55,3 +56,8 @@ class ProblemKind:
         self, message: str, *, cause: str = "", hint: str = "", unit: str = "", subject: str = ""
     ) -> Problem:
         return Problem(self.code, message, cause, hint, unit, subject, self.is_cluster_wide)
+
+
+def distinct_lines(problems: Iterable[Problem]) -> list[str]:
+    """Returns the lines of ``kvtierctl status``. Units that fail alike have a record each, but share their line."""
+    return list(dict.fromkeys(problem.text for problem in problems))

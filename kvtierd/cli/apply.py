@@ -544,15 +544,12 @@ def _print_cost_and_confirm(client: ControlClient, retired_names: list[str], *, 
     With ``may_ask``, asks before the pool is emptied or a name in use is lost, and adds the confirmed names to
     ``retired_names``. Raises ``KvtierError`` if the answer is no.
 
-    A failed preview is raised with ``may_ask`` or if the daemon is unreachable, and otherwise gives no lines. A daemon
-    too old for a preview causes only a warning.
+    A failed preview is raised with ``may_ask`` or if the daemon is unreachable, and otherwise gives no lines.
     """
     try:
         preview = client.preview_apply()
     except KvtierError as error:
-        if error.stable_code == "control.unsupported":
-            warn("the kvtierd that runs is older than this kvtierctl and cannot say first what apply costs")
-        elif may_ask or isinstance(error, DaemonUnreachableError):
+        if may_ask or isinstance(error, DaemonUnreachableError):
             raise
         return []  # a refusal comes again from apply itself, which also leaves it in status
     lines = cost_lines(preview)

@@ -197,7 +197,7 @@ def _format_headline(reply: pb.PeersReply) -> str:
         )
         parts.append(f"master {reply.master}{since}, epoch {reply.epoch}")
     if reply.why:
-        parts.append(reply.why.removeprefix(f"{reply.master} is the master: "))
+        parts.append(reply.why)
     if reply.HasField("view_age_seconds") and reply.role != "master" and reply.view_age_seconds > 10:
         parts.append(last_heard_text(reply.view_age_seconds))
     if reply.HasField("lease_left_seconds"):

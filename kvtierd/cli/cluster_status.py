@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Hashable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 MAX_ROWS = 20  # of nodes, of problems, and of notes
 WATCH_SECONDS = 3.0  # each refresh calls every node
-_STYLES = {"ok": "green", "too-old": "yellow", "stopped": "yellow"}
+_STYLES = {"ok": "green", "stopped": "yellow"}
 
 
 def show_cluster_status(settings: Path | None, socket: Path | None, *, watch: bool, as_json: bool) -> None:
@@ -77,10 +77,7 @@ def render(reply: pb.ClusterStatusReply) -> RenderableType:
     parts += [
         styled_text(f"! {line}", style="bold red") for line in _truncate_to_max_rows(_problem_lines(nodes))
     ]
-    notes = [
-        *reply.notes,
-        *(f"{names}: {note}" for note, names in _nodes_by_text(nodes, _notes_to_show).items()),
-    ]
+    notes = [*reply.notes, *_note_lines(nodes)]
     parts += [styled_text(f"note: {line}", style="yellow") for line in _truncate_to_max_rows(notes)]
     return Group(*parts)
 
@@ -170,25 +167,32 @@ def _notes_to_show(node: pb.ClusterNode) -> Sequence[str]:
 
 
 def _problem_lines(nodes: list[pb.ClusterNode]) -> list[str]:
-    """Returns a line for each distinct problem, with the names of the nodes that have the problem.
+    """Returns a line for each distinct fault, with the names of the nodes that have it.
 
     The master's problems come first, since they often cause those of the followers.
     """
-    names = _nodes_by_text(nodes, _problems_to_show)
-    of_master = {problem for node in nodes if node.role == "master" for problem in node.problems}
-    problems = sorted(names, key=lambda problem: problem not in of_master)
-    return [f"{names[problem]}: {text}" for problem, text in deduplicate_causes(problems).items()]
+    records = [record for node in nodes for record in node.problem_records]
+    faults = {
+        record.text: (record.code, record.unit, record.subject) for record in records if record.cluster_wide
+    }
+    line_of_fault: dict[Hashable, str] = {}
+    names: dict[str, list[str]] = {}
+    for node in sorted(nodes, key=lambda node: node.role != "master"):
+        # A fault of the whole cluster is shown in the words of the first node that has it.
+        lines = [line_of_fault.setdefault(faults.get(line, line), line) for line in _problems_to_show(node)]
+        for line in dict.fromkeys(lines):
+            names.setdefault(line, []).append(node.name)
+    shown = deduplicate_causes(list(names), records)
+    return [f"{join_names(names[line])}: {text}" for line, text in shown.items()]
 
 
-def _nodes_by_text(
-    nodes: list[pb.ClusterNode], texts_of: Callable[[pb.ClusterNode], Sequence[str]]
-) -> dict[str, str]:
-    """Maps each text to one phrase that names the nodes with that text."""
+def _note_lines(nodes: list[pb.ClusterNode]) -> list[str]:
+    """Returns a line for each distinct note, with the names of the nodes that have it."""
     names: dict[str, list[str]] = {}
     for node in nodes:
-        for text in texts_of(node):
-            names.setdefault(text, []).append(node.name)
-    return {text: join_names(having) for text, having in names.items()}
+        for note in _notes_to_show(node):
+            names.setdefault(note, []).append(node.name)
+    return [f"{join_names(having)}: {note}" for note, having in names.items()]
 
 
 def _truncate_to_max_rows(lines: list[str]) -> list[str]:

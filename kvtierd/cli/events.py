@@ -128,8 +128,7 @@ def _stream_matching_events(
 ) -> Iterator[Any]:
     """Yields the ``last`` events (0: all) of these units since the start time; with ``follow``, new events too.
 
-    Empty ``names`` match every event, and an unknown name raises. Filters here, since an older daemon would ignore a
-    filter.
+    Empty ``names`` match every event, and an unknown name raises.
     """
     past = list(client.events(last=0, cluster=cluster))
     ids = set()

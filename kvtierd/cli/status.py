@@ -51,7 +51,8 @@ def status(
     age_seconds, ...; for L4 read_share and disks [{name, written_bytes_per_day, life_left_days, ...}]}];
     units [{id, kind, name, state, reason, remark, pid, since, restarts, automatic_restarts, last_lines, blocked,
     other_parts [{node, state, reason}], ...}]; clients of the endpoint;
-    hugepages; problems; notes; endpoint_mode; role ("master", "follower", "unknown", "" without a cluster), master_why,
+    hugepages; problems (as text); problem_records [{code, message, cause, hint, unit, subject, cluster_wide, text}];
+    notes; endpoint_mode; role ("master", "follower", "unknown", "" without a cluster), master_why,
     view_age_seconds (since the master confirmed it), paused; started and at (unix seconds); last_decision {rule, what,
     why, age_seconds, outcome}, next_decision {rule, what, why, outcome, in_seconds}, dry_run; pending_restarts;
     halted_restarts [{unit, why}];
@@ -63,8 +64,8 @@ def status(
     counts [{model, role, routed, engines}] (of all nodes, on a node without a gateway)}. null is unknown.
 
     JSON with --cluster: cluster, mode, master, epoch, pool_capacity_bytes, pool_used_bytes, at; tiers [{name, query_tokens,
-    hit_tokens, hit_rate}]; nodes [{name, role, voter, witness, this_node, version, state ("ok", "problems", "no-answer",
-    "too-old"), engines_ready, engines_planned, pool_bytes, planned_pool_bytes, problems, notes, stopped (on purpose)}];
+    hit_tokens, hit_rate}]; nodes [{name, role, voter, witness, this_node, version, state ("ok", "problems", "no-answer"),
+    engines_ready, engines_planned, pool_bytes, planned_pool_bytes, problems, problem_records, notes, stopped (on purpose)}];
     notes (where the engines of one model differ); emulated.
     """
     if as_json:

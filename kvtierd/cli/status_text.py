@@ -8,7 +8,6 @@ from collections.abc import Collection, Sequence
 from rich.console import Group, RenderableType
 
 from kvtierd.base.wording import HEADLESS_PART, join_names, pluralize
-from kvtierd.cli import compat
 from kvtierd.cli.cluster_status import last_heard_text
 from kvtierd.cli.console import Console, FittedTable, state_cell, styled_text
 from kvtierd.cli.model_table import model_table
@@ -94,7 +93,7 @@ def _render_sections(
         parts += [styled_text(f"ignored figure: {text}", style="yellow") for text in reply.ignored_figures]
     parts += [
         styled_text(f"! {problem}", style="bold red")
-        for problem in deduplicate_causes(reply.problems).values()
+        for problem in deduplicate_causes(reply.problems, reply.problem_records).values()
     ]
     return parts[:-1] if parts[-1] == "" else parts
 
@@ -256,21 +255,15 @@ def _unit_table(reply: pb.StatusReply, collapsed_kinds: Collection[str]) -> Fitt
         since = max((member.since for member in units if member.HasField("since")), default=None)
         table.add_row(
             unit.id if alone else pluralize(len(units), _KIND_NOUNS[unit.kind]),
-            state_cell("standby" if _is_on_standby(unit) else unit.state),
+            state_cell("standby" if unit.suspended else unit.state),
             str(unit.pid) if alone and unit.HasField("pid") else "-",
             "-" if since is None else format_duration(max(0.0, reply.at - since)),
-            str(sum(u.automatic_restarts if u.HasField("automatic_restarts") else u.restarts for u in units)),
+            str(sum(member.automatic_restarts for member in units)),
             _format_why_cell(unit, reply.problems),
         )
         for part in unit.other_parts if alone else ():
             table.add_row(f"  on {part.node}", state_cell(part.state), "-", "-", "-", part.reason)
     return table
-
-
-def _is_on_standby(unit: pb.Unit) -> bool:
-    if unit.HasField("suspended"):
-        return unit.suspended
-    return compat.says_standby(unit.reason)
 
 
 def _format_why_cell(unit: pb.Unit, problems: Sequence[str] = ()) -> str:

@@ -50,7 +50,7 @@ class ClusterView:
             and any value but "" means that the MetaService is open.
         pool_ranks: Members of the pool, by rank, as its MetaService sees them.
         tier_progress: How far a replay or a long purge has got, in words; "" if there is none.
-        tier_reason: Why the pool accepts no clients; "" if it does, and from a master before 0.4.
+        tier_reason: Why the pool accepts no clients; "" if it does.
         endpoint_problems: What keeps the master's endpoint from storing or finding blocks.
         saves_paused: That endpoint answers saves with a miss for some seconds after a broken link.
     """

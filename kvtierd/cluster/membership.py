@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from kvtierd.base.clock import UNCONFIRMED_SECONDS, boottime_seconds, monotonic_seconds
 from kvtierd.base.events import EventLog
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job
 from kvtierd.cluster.coordination import Coordination, make_standalone_coordination
 from kvtierd.cluster.coordinators.standalone import StandaloneCoordinator
@@ -31,6 +32,21 @@ _LIVE_SETTINGS = frozenset({"peers", "relay_processes"})  # of ``[cluster]``; a 
 # Two nodes that differ in one of these cannot work together.
 _MUST_MATCH_SETTINGS = frozenset({"name", "port", "endpoint_port", "insecure", "etcd.prefix"})
 _VOTERS = "the voters"
+
+NOT_LISTENING = ProblemKind("cluster.listen", "This node cannot listen for its peers.")
+CERTIFICATE_UNREADABLE = ProblemKind("certs.unreadable", "The node's certificate files cannot be used.")
+CERTIFICATE_OUT_OF_DATE = ProblemKind(
+    "certs.dates", "The node's certificate or CA has expired, or is not valid yet."
+)
+NO_MASTER = ProblemKind("cluster.no-master", "No master is known.")
+MASTER_SILENT = ProblemKind(
+    "cluster.master-silent", "The master has not been heard of.", is_cluster_wide=True
+)
+VOTER_UNREACHABLE = ProblemKind("cluster.voter-unreachable", "The master cannot reach a voter.")
+CHANGE_PENDING = ProblemKind(
+    "cluster.change-pending", "A change of `[cluster]` waits for a restart of kvtierd."
+)
+PEER_DIFFERS = ProblemKind("cluster.peer-differs", "A peer differs in what must be equal on all nodes.")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -203,47 +219,52 @@ class Membership:
         return True
 
     @property
-    def pending_change_note(self) -> str:
-        """A note if ``[cluster]`` has a change that waits for a restart of the daemon, else ""."""
+    def pending_change(self) -> Problem | None:
+        """The problem that ``[cluster]`` has a change which waits for a restart of the daemon, if it has."""
         return self.describe_pending_change(self._settings())
 
-    def describe_pending_change(self, settings: Settings) -> str:
-        """Returns which of these settings wait for a restart of the daemon, and how to proceed; "" if none do."""
+    def describe_pending_change(self, settings: Settings) -> Problem | None:
+        """Returns which of these settings wait for a restart of the daemon, and how to proceed; ``None`` if none do."""
         changes = self._changes_needing_restart(settings)
         if not changes:
-            return ""
+            return None
+        what = "its voters" if _VOTERS in changes else f"({', '.join(changes)})"
+        hint = f"the old values apply until {self._describe_way_to_apply(changes)}"
+        return CHANGE_PENDING(f"[cluster] has changed {what}", hint=hint)
+
+    def _describe_way_to_apply(self, changes: list[str]) -> str:
         if _VOTERS in changes:
             return (
-                "[cluster] has changed its voters; the old values apply until you stop kvtierd on every old and new"
-                " voter, run kvtierctl voters accept on each and start them, which does not affect running engines"
+                "you stop kvtierd on every old and new voter, run kvtierctl voters accept on each and start them,"
+                " which does not affect running engines"
             )
-        changed = f"[cluster] has changed ({', '.join(changes)}); the old values apply"
         if "mode" in changes:
             return (
-                f"{changed} until the cluster is set up anew, as docs/cluster.md#change-other-values describes;"
+                "the cluster is set up anew, as docs/cluster.md#change-other-values describes;"
                 " do not just restart kvtierd. kvtierctl rollback takes the change back"
             )
         # A node that has never heard a peer is cut off already, and its own restart may be the cure.
         has_heard_a_peer = any(link.facts is not None for link in self.network.links.values())
         if _MUST_MATCH_SETTINGS.intersection(changes) and has_heard_a_peer:
             return (
-                f"{changed} until you have applied it on every node, stopped kvtierd on all and started them again,"
-                " which interrupts the pool; a node that restarts alone is cut off. kvtierctl rollback takes the change back"
+                "you have applied it on every node, stopped kvtierd on all and started them again, which interrupts"
+                " the pool; a node that restarts alone is cut off. kvtierctl rollback takes the change back"
             )
         loses_lease = self.is_master and self._joined_with.mode == "etcd"
         first = "; run kvtierctl switchover first" if loses_lease else ""
-        return f"{changed} until kvtierd is restarted, which may restart the endpoint too{first}"
+        return f"kvtierd is restarted, which may restart the endpoint too{first}"
 
     @property
-    def silent_master_problem(self) -> str:
-        """A problem if no news of the master has come for long, from it or through another node, else ""."""
+    def silent_master(self) -> Problem | None:
+        """The problem that no news of the master has come for long, from it or through another node, if so."""
         age_seconds = self.network.leader_cache.age_seconds()
         if self.view is None or self.master in {"", self.name} or age_seconds <= SILENCE_SECONDS:
-            return ""
+            return None
         # ``LeaderCache.seed`` gives this age to a view that no master has confirmed.
         never = age_seconds >= UNCONFIRMED_SECONDS
         since = "since this kvtierd started" if never else f"for {format_duration(age_seconds)}"
-        return f"the master {self.master} has not been heard of {since}"
+        message = f"the master {self.master} has not been heard of {since}"
+        return MASTER_SILENT(message, hint="check that host, and the network to it", subject=self.master)
 
     @property
     def why_view_is_unconfirmed(self) -> str:
@@ -252,8 +273,8 @@ class Membership:
             return ""
         if self.master == self.name:  # a former master's own view outlasts its term
             return "no master is known"
-        if self.silent_master_problem:
-            return self.silent_master_problem
+        if silence := self.silent_master:
+            return silence.message
         link = self.network.links.get(self.master)
         if link is not None and link.problem:
             return f"the master {self.master} cannot be reached: {link.problem}"
@@ -276,33 +297,45 @@ class Membership:
             certificate_ends_unix_seconds=None if certificate is None else certificate.ends_unix_seconds,
         )
 
-    def problems(self) -> list[str]:
+    def problems(self) -> list[Problem]:
         """Returns the problems of the peer network, the certificate, the election and the peers' settings."""
         if not self.is_clustered:
             return []
-        problems = [self.network.problem, self._coordination.security.problem]
-        problems += self._certificate_date_messages(fatal=True)
+        problems = self._own_problems()
         has_no_successor = self.leadership.role == NodeRole.FOLLOWER and self.master == self.name
         if self.leadership.role == NodeRole.UNKNOWN or has_no_successor:
-            problems.append(": ".join(filter(None, ("who is the master is not known", self.leadership.why))))
+            hint = "kvtierctl peers shows which nodes answer"
+            problems.append(NO_MASTER("who is the master is not known", cause=self.leadership.why, hint=hint))
         if self.is_master:
             problems += self._unreachable_voter_problems()
-        problems += [self.silent_master_problem, self.pending_change_note]
-        problems += [
-            f"{name}: {text}" for name, texts in self.network.mismatches_by_peer().items() for text in texts
-        ]
-        return [text for text in problems if text]
+        problems += filter(None, (self.silent_master, self.pending_change))
+        for name, mismatches in self.network.mismatches_by_peer().items():
+            hint = "make both nodes equal"
+            problems += [PEER_DIFFERS(f"{name}: {text}", hint=hint, subject=name) for text in mismatches]
+        return problems
 
     def notes(self) -> list[str]:
         """Returns warnings that this node's certificate or its CA expires soon."""
-        return self._certificate_date_messages(fatal=False)
+        findings = self._coordination.security.validity_problems()
+        return [f"{finding.message}; {finding.hint}" for finding in findings if not finding.fatal]
 
-    def _certificate_date_messages(self, *, fatal: bool) -> list[str]:
-        """Returns "message; hint" for each problem with the certificate's dates whose ``fatal`` matches."""
-        problems = self._coordination.security.validity_problems()
-        return [f"{problem.message}; {problem.hint}" for problem in problems if problem.fatal == fatal]
+    def _own_problems(self) -> list[Problem]:
+        """Returns what keeps peers from reaching or trusting this node."""
+        security = self._coordination.security
+        problems = []
+        if self.network.problem:
+            hint = "check that the node has that address, and that [cluster] port is free"
+            problems.append(NOT_LISTENING(self.network.problem, hint=hint))
+        if security.problem:
+            problems.append(
+                CERTIFICATE_UNREADABLE(
+                    security.problem, hint="correct the files, or run kvtierctl certs install"
+                )
+            )
+        fatal = [finding for finding in security.validity_problems() if finding.fatal]
+        return problems + [CERTIFICATE_OUT_OF_DATE(finding.message, hint=finding.hint) for finding in fatal]
 
-    def _unreachable_voter_problems(self) -> list[str]:
+    def _unreachable_voter_problems(self) -> list[Problem]:
         """Returns a problem for each voter whose calls fail and that has not answered for ``CONTACT_SECONDS``, or ever.
 
         That time is longer than a daemon restart takes.
@@ -312,5 +345,7 @@ class Membership:
             contact = self.network.contact(name)
             silent = contact.last_answer_seconds is None or contact.last_answer_seconds > CONTACT_SECONDS
             if contact.voter and contact.problem and silent:
-                problems.append(f"the voter {contact.name} cannot be reached: {contact.problem}")
+                message = f"the voter {name} cannot be reached"
+                hint = "check that host, and systemctl status kvtierd there"
+                problems.append(VOTER_UNREACHABLE(message, cause=contact.problem, hint=hint, subject=name))
         return problems

@@ -8,12 +8,15 @@ from __future__ import annotations
 import dataclasses
 import enum
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from typing import TypeVar
 
 from kvtierd.base.problems import Problem
 from kvtierd.base.tasks import survive_errors
 from kvtierd.plan.model import NodePlan
 
-Lines = Callable[[], Iterable[str | Problem]]  # empty lines are left out
+T = TypeVar("T")
+Lines = Callable[[], Iterable[str]]  # empty lines are left out
+Problems = Callable[[], Iterable[Problem | str | None]]
 
 
 class Topic(enum.IntEnum):
@@ -63,7 +66,7 @@ class Component:
         topic: Where the problems and notes stand in the status.
         problems: Returns what is wrong.
         notes: Returns what an operator should know although nothing is wrong.
-        change_notes: Returns what is unfinished of a change, for the status of the cluster.
+        change_notes: Returns what is unfinished of a change, or a pause, for the status of the cluster.
         cancel: Cancels the background work. All components are cancelled before the first is closed.
         close: Releases what the component holds, in ``close_stage``.
     """
@@ -75,7 +78,7 @@ class Component:
     is_safeguard: bool = False
     is_supervision: bool = False
     topic: Topic = Topic.DAEMON
-    problems: Lines | None = None
+    problems: Problems | None = None
     notes: Lines | None = None
     change_notes: Lines | None = None
     cancel: Callable[[], object] | None = None
@@ -158,25 +161,28 @@ class ComponentTable:
 
     # -- the status
 
-    def problems(self) -> list[str]:
+    def problems(self) -> list[Problem]:
         """Returns all problems of the node, worst first."""
-        return self._collect_lines("problems", lambda component: component.problems)
+        found = self._collect("problems", lambda component: component.problems)
+        return [each if isinstance(each, Problem) else Problem("", str(each)) for each in found]
 
     def notes(self) -> list[str]:
-        return self._collect_lines("notes", lambda component: component.notes)
+        return self._collect("notes", lambda component: component.notes)
 
     def change_notes(self) -> list[str]:
         """Returns all components' lines about unfinished changes, in the order of their topics."""
-        return self._collect_lines("change notes", lambda component: component.change_notes)
+        return self._collect("change notes", lambda component: component.change_notes)
 
-    def _collect_lines(self, what: str, source_of: Callable[[Component], Lines | None]) -> list[str]:
-        """Returns the non-empty lines of each component's source, by topic. A source that raises is skipped."""
-        lines: list[str] = []
+    def _collect(
+        self, what: str, source_of: Callable[[Component], Callable[[], Iterable[T | None]] | None]
+    ) -> list[T]:
+        """Returns the non-empty items of each component's source, by topic. A source that raises is skipped."""
+        items: list[T] = []
         for component in sorted(self.components, key=lambda component: component.topic):
             if source := source_of(component):
                 with survive_errors(f"list the {what} of {component.name}"):
-                    lines += [line.text if isinstance(line, Problem) else line for line in source() if line]
-        return lines
+                    items += filter(None, source())
+        return items
 
     # -- the shutdown
 

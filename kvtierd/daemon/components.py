@@ -281,7 +281,12 @@ def _components_without_steps(parts: Wiring) -> list[Component]:
             close_stage=CloseStage.CLUSTER,
         ),
         Component(name="l3", topic=Topic.POOL, problems=parts.l3.problems),
-        Component(name="pause", topic=Topic.PAUSE, notes=lambda: status.pause_notes(node)),
+        Component(
+            name="pause",
+            topic=Topic.PAUSE,
+            notes=lambda: status.pause_notes(node),
+            change_notes=lambda: status.pause_notes(node),
+        ),
         Component(name="storage", problems=parts.storage.problems),
         Component(name="tasks", problems=lambda: status.task_problems(parts.pool), cancel=parts.tasks.cancel),
         Component(name="quarantine", cancel=parts.healer.quarantine.job.cancel),

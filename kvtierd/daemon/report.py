@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import dataclasses
-import enum
 from collections.abc import Collection, Mapping, Sequence
-from typing import Final
 
 from kvtierd import __version__
-from kvtierd.base.wording import join_names
+from kvtierd.base.problems import Problem, distinct_lines
 from kvtierd.cluster.membership import ClusterState
 from kvtierd.cluster.peers.facts import PartRun
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.unit_problems import advice_after_failure
 from kvtierd.engines.benefit.report import benefit_reports
 from kvtierd.node.host_setup import HugepageState
 from kvtierd.observe.curve import POINTS_PER_POOL, PoolCurve
@@ -52,7 +51,7 @@ class NodeState:
     endpoint: EndpointStatus | None
     copies_fail: bool = dataclasses.field(default=False, kw_only=True)
     hugepages: HugepageState
-    problems: Sequence[str]
+    problems: Sequence[Problem]
     backend: str
     cluster: ClusterState
     started_unix_seconds: float
@@ -104,7 +103,7 @@ def _status_unit_message(view: UnitView, state: NodeState) -> pb.Unit:
     unit.automatic_restarts = state.automatic_restarts.get(view.id, 0)
     unit.suspended = view.state is UnitState.STOPPED and view.id in state.suspended_units
     unit.blocked = view.id in state.blocked_units
-    advice = _advice_after_failure(view.id, state.units_with_new_settings) if view.start_error else ""
+    advice = advice_after_failure(view.id, state.units_with_new_settings) if view.start_error else ""
     unit.failed_starts.CopyFrom(
         pb.FailedStarts(count=view.failed_starts, error=_escape_invalid_utf8(view.start_error), advice=advice)
     )
@@ -112,6 +111,19 @@ def _status_unit_message(view: UnitView, state: NodeState) -> pb.Unit:
         unit.hit_proof.CopyFrom(state.hit_proofs[view.id])
     unit.other_parts.extend(part_messages(state.other_parts.get(view.id, {})))
     return unit
+
+
+def problem_message(problem: Problem) -> pb.ProblemRecord:
+    return pb.ProblemRecord(
+        code=problem.code,
+        message=_escape_invalid_utf8(problem.message),
+        cause=_escape_invalid_utf8(problem.cause),
+        hint=_escape_invalid_utf8(problem.hint),
+        unit=problem.unit,
+        subject=_escape_invalid_utf8(problem.subject),
+        cluster_wide=problem.is_cluster_wide,
+        text=_escape_invalid_utf8(problem.text),
+    )
 
 
 def _escape_invalid_utf8(text: str) -> str:
@@ -311,7 +323,8 @@ def status_message(state: NodeState) -> pb.StatusReply:
         awaits_turn=state.awaits_turn,
         clients=_client_messages(state.endpoint, views, state.units_by_client_pid),
         hugepages=_hugepages_message(plan, state.hugepages),
-        problems=map(_escape_invalid_utf8, state.problems),
+        problems=map(_escape_invalid_utf8, distinct_lines(state.problems)),
+        problem_records=map(problem_message, state.problems),
         notes=map(_escape_invalid_utf8, state.notes),
         ignored_figures=map(_escape_invalid_utf8, state.snapshot.problems),
         dry_run=state.decisions.dry_run,
@@ -368,98 +381,3 @@ def _client_messages(
         for client in endpoint.clients
         if client.joined or client.connected
     ]
-
-
-class _Trouble(enum.Enum):
-    """What can be wrong with a unit, worst first, with the words for one such unit and for several."""
-
-    FAILED = ("has failed for good", "have failed for good")
-    PORT_HELD = ("cannot start", "cannot start")
-    FAILED_PART = ("cannot serve", "cannot serve")
-    BACKOFF = ("has ended and will be tried again", "have ended and will be tried again")
-    FAILED_START = ("has not served since a start failed", "have not served since a start failed")
-    NEW_TRY = (
-        "is tried with other settings, but has not served since a start failed",
-        "are tried with other settings, but have not served since a start failed",
-    )
-    DEGRADED = ("is degraded", "are degraded")
-
-
-_TROUBLES_AFTER_FAILURE: Final = {_Trouble.FAILED, _Trouble.BACKOFF, _Trouble.FAILED_START}
-
-
-def unit_problems(
-    views: Sequence[UnitView],
-    down_by_change: Collection[str] = (),
-    failed_parts: Mapping[str, Sequence[str]] | None = None,
-) -> list[str]:
-    """Describes each unhealthy unit once, worst first. Units with the same trouble and cause share a line.
-
-    Args:
-        down_by_change: The units that have not served since a change. They get the advice to roll back.
-        failed_parts: By multi-host engine, the other nodes on which its part has failed for good.
-    """
-    groups: dict[_Trouble, dict[str, list[UnitView]]] = {trouble: {} for trouble in _Trouble}
-    for view in views:
-        if found := _find_trouble(view, (failed_parts or {}).get(view.id, ())):
-            trouble, cause = found
-            groups[trouble].setdefault(cause, []).append(view)
-    problems = []
-    for trouble, by_cause in groups.items():
-        singular, plural = trouble.value
-        for cause, alike in by_cause.items():
-            names = join_names([view.id for view in alike], len(alike))
-            problem = f"{names} {plural if len(alike) > 1 else singular}: {cause}"
-            has_advice = alike[0].advised or "kvtierctl " in cause
-            if trouble in _TROUBLES_AFTER_FAILURE and not has_advice:
-                problem += f"; {_advice_after_failure(alike[0].id, down_by_change)}"
-            problems.append(problem)
-    return problems
-
-
-def _find_trouble(view: UnitView, failed_part_nodes: Sequence[str]) -> tuple[_Trouble, str] | None:
-    """Returns the unit's worst trouble and its cause; ``None`` if it is well, stopped, or in a first start."""
-    if view.state is UnitState.STOPPED:
-        return None
-    if view.state is UnitState.FAILED:
-        return _Trouble.FAILED, view.reason
-    if view.port_held:
-        return _Trouble.PORT_HELD, view.reason
-    if failed_part_nodes:
-        nodes = join_names(failed_part_nodes)
-        return (
-            _Trouble.FAILED_PART,
-            f"its part on {nodes} has failed for good; kvtierctl status there says what to do",
-        )
-    if view.state is UnitState.BACKOFF:
-        return _Trouble.BACKOFF, view.reason
-    if view.start_error:
-        return _Trouble.FAILED_START, view.start_error
-    if view.earlier_start_error:
-        return _Trouble.NEW_TRY, view.earlier_start_error
-    if view.state is UnitState.DEGRADED:
-        return _Trouble.DEGRADED, view.reason
-    return None
-
-
-def _advice_after_failure(unit: str, down_by_change: Collection[str]) -> str:
-    if unit in down_by_change:
-        return "kvtierctl rollback takes back the change that it was started with"
-    return f"kvtierctl logs {unit} shows its output"
-
-
-def partial_stop_problems(views: Sequence[UnitView]) -> list[str]:
-    """Returns one line if an operator has stopped a unit of the pool while other units run, else no line.
-
-    Stopping all engines while the pool runs also gives a line.
-    """
-    engines = [view for view in views if view.kind == "engine"]
-    pool = [view for view in views if view.kind in {"endpoint", "meta", "pool"}]
-    stopped = [view.id for view in pool if view.state is UnitState.STOPPED]
-    if stopped and any(view.started for view in (*engines, *pool)):
-        return [
-            f"the pool lacks {join_names(stopped)}, stopped by an operator; kvtierctl start {' '.join(stopped)}"
-        ]
-    if engines and all(v.state is UnitState.STOPPED for v in engines) and any(v.started for v in pool):
-        return ["every engine is stopped while the pool runs; kvtierctl start --all, or stop --all"]
-    return []

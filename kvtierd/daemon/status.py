@@ -6,19 +6,14 @@ import dataclasses
 from collections.abc import Callable, Container, Sequence
 
 from kvtierd.base.clock import unix_seconds
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.tasks import TaskFailure, repeated_failures
 from kvtierd.base.wording import join_names, pluralize, unit_name
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.component_table import ComponentTable
-from kvtierd.daemon.report import (
-    NodeState,
-    PolicyDecisions,
-    mark_pool_unknown,
-    partial_stop_problems,
-    tier_messages,
-    unit_problems,
-)
+from kvtierd.daemon.report import NodeState, PolicyDecisions, mark_pool_unknown, tier_messages
+from kvtierd.daemon.unit_problems import partial_stop_problems, unit_problems
 from kvtierd.engines.identity import IdentityController
 from kvtierd.engines.multi_host import MultiHostEngines
 from kvtierd.gateway.membership import GatewayMembership
@@ -43,6 +38,14 @@ from kvtierd.units.views import UnitView
 
 MAX_FAILING_TASKS = 5
 MAX_ERROR_CHARS = 200
+
+NO_PLAN_YET = ProblemKind("plan.pending", "The daemon has started, and is still making its first plan.")
+OTHER_BACKEND = ProblemKind(
+    "unit.other-backend", "Units still run under another backend than the settings ask for."
+)
+CHANGE_HALTED = ProblemKind("change.halted", "A change has failed on one unit, so the others do not get it.")
+RESTART_BLOCKED = ProblemKind("restart.blocked", "A restart will not begin by itself.")
+TASK_FAILING = ProblemKind("task.failing", "Background work of the daemon or the endpoint keeps failing.")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -151,13 +154,18 @@ def hit_proof_messages(node: Node, views: Sequence[UnitView]) -> dict[str, pb.Hi
 # -- problems and notes that no component words itself
 
 
-def plan_problems(node: Node, backend_note: str) -> list[str]:
-    """Returns why there is no plan, or what the plan and the backend lack of the settings. Lines may be ""."""
+def plan_problems(node: Node, backend_note: str) -> list[Problem | str | None]:
+    """Returns why there is no plan, or what the plan and the backend lack of the settings."""
     plan = node.plan
-    problems = [node.plan_problem]
+    problems: list[Problem | str | None] = [node.plan_problem]
     if plan is None and not node.plan_problem and not node.witness:
-        problems.append("no plan is in force yet: the first one is being made")
-    problems.append(backend_note)
+        hint = "kvtierd's log says what it waits for"
+        problems.append(
+            NO_PLAN_YET("no plan is in force yet", cause="the first one is being made", hint=hint)
+        )
+    if backend_note:
+        hint = "to move them: kvtierctl stop --all, restart kvtierd, kvtierctl start --all"
+        problems.append(OTHER_BACKEND(backend_note, hint=hint))
     if plan is not None:
         problems += plan.left_out.values()
         problems += plan.ssd.problems() if plan.ssd else ()
@@ -166,7 +174,7 @@ def plan_problems(node: Node, backend_note: str) -> list[str]:
 
 def supervision_problems(
     node: Node, attempts: AttemptTracker, multi_host: MultiHostEngines, reverted_engines: Container[str]
-) -> list[str]:
+) -> list[Problem]:
     """Describes the units that do not run as planned.
 
     The failed starts of ``reverted_engines`` are left out, since their failed edits are problems already.
@@ -202,17 +210,22 @@ def stopped_engine_notes(node: Node) -> list[str]:
     return [f"stopped by an operator: {join_names(names)}; kvtierctl start {' '.join(names)}"]
 
 
-def blocked_restart_problems(node: Node) -> list[str]:
-    """Returns a line for each cause of a halt, and for each other restart that will not begin by itself."""
+def blocked_restart_problems(node: Node) -> list[Problem]:
+    """Returns a problem for each restart that will not begin by itself. Those that one failure halts share a text."""
     halted = node.restarts.halted_requests()
     problems = []
     for cause in dict.fromkeys(restart.detail for restart in halted):
         alike = [restart for restart in halted if restart.detail == cause]
         units = list(dict.fromkeys(restart.unit for restart in alike))
-        problem = f"{cause}, so the change is halted for {join_names(units, len(units))}"
-        problems.append("; ".join(filter(None, (problem, alike[0].advice, ROLLBACK_ADVICE))))
-    others = [restart for restart in node.restarts.blocked_requests() if restart not in halted]
-    return problems + [f"the restart of {r.unit} waits: {r.detail}" for r in others]
+        message = f"{cause}, so the change is halted for {join_names(units, len(units))}"
+        hint = "; ".join(filter(None, (alike[0].advice, ROLLBACK_ADVICE)))
+        problems += [CHANGE_HALTED(message, hint=hint, unit=unit) for unit in units]
+    for restart in node.restarts.blocked_requests():
+        if restart not in halted:
+            message = f"the restart of {restart.unit} waits"
+            hint = f"kvtierctl why {restart.unit} has more"
+            problems.append(RESTART_BLOCKED(message, cause=restart.detail, hint=hint, unit=restart.unit))
+    return problems
 
 
 def waiting_restart_notes(node: Node, units: Container[str] | None = None) -> list[str]:
@@ -247,7 +260,7 @@ def disk_problems(observed: Snapshot) -> list[str]:
     return ssd_problems(observed) if observed.has_ssd else []
 
 
-def task_problems(pool: PoolLink) -> list[str]:
+def task_problems(pool: PoolLink) -> list[Problem]:
     """Describes the steps and the background work that keep failing, in the daemon and in the endpoint."""
     problems = _describe_failures(repeated_failures(), log="kvtierd's log")
     if (endpoint := pool.status) is not None:
@@ -255,7 +268,7 @@ def task_problems(pool: PoolLink) -> list[str]:
     return problems
 
 
-def _describe_failures(failures: Sequence[TaskFailure], *, log: str) -> list[str]:
+def _describe_failures(failures: Sequence[TaskFailure], *, log: str) -> list[Problem]:
     """Describes background work that keeps failing. ``log`` says where its tracebacks are.
 
     Secrets are masked, and the failures beyond ``MAX_FAILING_TASKS`` are only counted.
@@ -263,11 +276,9 @@ def _describe_failures(failures: Sequence[TaskFailure], *, log: str) -> list[str
     problems = []
     for failure in failures[:MAX_FAILING_TASKS]:
         error = redact(failure.error)[:MAX_ERROR_CHARS]  # masked first: a cut secret may not be recognised
-        problems.append(
-            f'the task "{failure.name}" has failed {failure.count} times in a row ({error});'
-            f" look for its name in {log}, and if the host is not the cause,"
-            " report it with kvtierctl support-bundle"
-        )
+        message = f'the task "{failure.name}" has failed {failure.count} times in a row'
+        hint = f"look for its name in {log}, and if the host is not the cause, report it with kvtierctl support-bundle"
+        problems.append(TASK_FAILING(message, cause=error, hint=hint, subject=failure.name))
     if unlisted := failures[MAX_FAILING_TASKS:]:
-        problems.append(f"{log} names {pluralize(len(unlisted), 'more failing task')}")
+        problems.append(TASK_FAILING(pluralize(len(unlisted), "more failing task"), hint=f"{log} names them"))
     return problems

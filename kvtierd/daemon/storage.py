@@ -6,6 +6,7 @@ import asyncio
 import os
 from typing import Final
 
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.wording import pluralize
 from kvtierd.node.state import Node
 
@@ -15,6 +16,10 @@ _CONSEQUENCES: Final = {
     "logs": "what units write is lost",
     "runtime": "units may not start",
 }
+DIRECTORY_FULL: Final = ProblemKind("state.full", "The state, log or runtime directory has no room left.")
+EVENTS_UNWRITTEN: Final = ProblemKind(
+    "state.events-unwritten", "Events cannot be written to the state directory."
+)
 
 
 class StorageWatch:
@@ -29,16 +34,18 @@ class StorageWatch:
         self._full = await asyncio.to_thread(self._full_directories)
         self._node.events.flush()
 
-    def problems(self) -> list[str]:
-        """Returns a line for each directory that was full at the last check, and for unwritten events."""
+    def problems(self) -> list[Problem]:
+        """Returns a problem for each directory that was full at the last check, and for unwritten events."""
         paths = self._node.settings.paths
+        problems = []
+        for name in self._full:
+            path = getattr(paths, name)
+            message = f"the {name} directory {path} is full, so {_CONSEQUENCES[name]}"
+            problems.append(DIRECTORY_FULL(message, hint="free some space there", subject=path))
         unwritten = self._node.events.unwritten
-        problems = [
-            f"the {name} directory {getattr(paths, name)} is full, so {_CONSEQUENCES[name]}; free some space there"
-            for name in self._full
-        ]
         if unwritten and "state" not in self._full:
-            problems.append(f"{pluralize(unwritten, 'event')} could not be written to {paths.state} yet")
+            message = f"{pluralize(unwritten, 'event')} could not be written to {paths.state} yet"
+            problems.append(EVENTS_UNWRITTEN(message, hint="check that it is writable", subject=paths.state))
         return problems
 
     def _full_directories(self) -> list[str]:

@@ -368,8 +368,8 @@ class Wiring:
             self.node.events.add("info", "cluster.peers-changed", changed)
             reply.notes.append(changed)
         # With a plan, the reply has it.
-        if self.node.witness and (note := self.node.membership.pending_change_note):
-            reply.notes.append(note)
+        if self.node.witness and (pending := self.node.membership.pending_change):
+            reply.notes.append(pending.text)
         return reply
 
     def _preview_moves(self, settings: Settings, plan: NodePlan) -> tuple[dict[str, str], list[str]]:

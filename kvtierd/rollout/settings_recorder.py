@@ -136,9 +136,7 @@ class SettingsRecorder:
         engines = {unit.id: self._loaded_contents(unit) for unit in units if unit.kind == "engine"}
         facts = {
             "settings_file": str(node.settings_file),
-            "voters": self.history.voters
-            if node.membership.pending_change_note
-            else voters_of(node.settings),
+            "voters": self.history.voters if node.membership.pending_change else voters_of(node.settings),
             "weights_ids": {unit: loaded.weights_id for unit, loaded in engines.items()},
         }
         self.history = self.history.with_in_force(settings_digest(node.settings)).model_copy(update=facts)
@@ -151,7 +149,7 @@ class SettingsRecorder:
             engines=engines,
         )
         resize_waits = node.plan is not None and node.plan.pool.pending_bytes > 0
-        is_complete = not resize_waits and not node.membership.pending_change_note
+        is_complete = not resize_waits and not node.membership.pending_change
         unproved = [unit for unit in units if not self._has_proved_settings(unit)]
         awaits_apply = node.only_reloaded and (resize_waits or self._has_stale_unit(units))
         if not awaits_apply:

@@ -62,14 +62,13 @@ def select_backend_kind(
             hint="Stop the units of one of them: systemctl stop 'kvtier-*.service'.",
             code="unit.two-backends",
         )
-    move = "to move them: kvtierctl stop --all, restart kvtierd, kvtierctl start --all"
     if shim_units:
         if wanted == "systemd" or (wanted == "auto" and systemd_problem is None):
-            return "shim", f"{shim_units} units still run under shims and not under systemd: {move}"
+            return "shim", f"{shim_units} units still run under shims and not under systemd"
         return "shim", ""
     if systemd_units:
         if wanted == "shim":
-            return "systemd", f"{systemd_units} units still run under systemd and not under shims: {move}"
+            return "systemd", f"{systemd_units} units still run under systemd and not under shims"
         return "systemd", ""
     if wanted == "systemd" and systemd_problem is not None:
         raise UnitError(

@@ -36,7 +36,7 @@ This page lists every [metric](#metrics) that kvtierd exports and every [alert](
 # Heading -> the words after "kvtierd_" with which the names of its metrics begin.
 SECTIONS: Final[Mapping[str, str]] = {
     "The clients of each model": "model",
-    "The node and its units": "build emulated problems paused picture policy tier saved unit exporter",
+    "The node and its units": "build emulated problem problems paused picture policy tier saved unit exporter",
     "Engines": "engine",
     "The pool": "pool",
     "SSDs": "ssd",

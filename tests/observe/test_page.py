@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.base.events import Event
+from kvtierd.base.problems import Problem
 from kvtierd.base.wording import EMULATED_NOTICE
 from kvtierd.cluster.membership import ClusterState
 from kvtierd.control.v1 import control_pb2 as pb
@@ -104,7 +105,10 @@ async def test_an_outage_stands_out_in_red(tmp_path):
         pb.ModelTraffic(model=EVIL, engines=1, ready_engines=1),
         pb.ModelTraffic(gateway="host-0", requests=231, failures=failures),
     ]
-    state = full(models=models, problems=("clients of chat get 404: its last engine was removed or renamed",))
+    state = full(
+        models=models,
+        problems=(Problem("a.b", "clients of chat get 404", "its last engine was removed or renamed"),),
+    )
     async with serving(lambda: state) as (_, url), browser(tmp_path) as page:
         await page.open(url)
         await page.until("return document.querySelectorAll('#models tr').length")
@@ -119,14 +123,20 @@ async def test_an_outage_stands_out_in_red(tmp_path):
 async def test_words_of_engines_stay_words(tmp_path):
     worker = dict.fromkeys(("node", "unit", "model", "role", "state", "reason"), EVIL)
     state = full(
-        problems=(EVIL,),
+        problems=(Problem("a.b", EVIL),),
         notes=(EVIL,),
         tier=PoolView("meta_up", (EVIL,)),
         gateway=pb.Gateway(workers=[worker]),
         units=(unit("e0", reason=EVIL, state=UnitState.DEGRADED), unit(EVIL)),
         events=(Event(1, UNIX, "error", "unit.failed", EVIL, EVIL),),
     )
-    node = {"name": EVIL, "role": "follower", "state": "problems", "problems": [EVIL]}
+    node = {
+        "name": EVIL,
+        "role": "follower",
+        "state": "problems",
+        "problems": [EVIL],
+        "problem_records": [{"text": EVIL}],
+    }
     around = ClusterOverview(pb.ClusterStatusReply(nodes=[node]))
     async with serving(lambda: state, lambda: around) as (_, url), browser(tmp_path) as page:
         await page.open(url)

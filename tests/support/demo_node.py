@@ -31,7 +31,7 @@ def units(node: RealNode):
 
 def told(node: RealNode) -> list[str]:
     """What is wrong, once the first plan has been tried."""
-    return [p for p in node.status().problems if "is being made" not in p]
+    return [each.text for each in node.status().problem_records if each.code != "plan.pending"]
 
 
 def kvtierctl(node: RealNode, *arguments: str, code: int = 0):

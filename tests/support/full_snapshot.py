@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from kvtierd.base.events import Event
+from kvtierd.base.problems import Problem
 from kvtierd.cluster.membership import ClusterState
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.export.metric_table import GROUPS, ExporterState
@@ -132,7 +133,7 @@ def full(*, notes=("the settings have changed",), gateway=None, **more):
         "units": (unit("meta", "meta"), unit("p0", "pool"), unit("e0"), unit("e1", state=UnitState.DEGRADED, reason="slow")),
         "tier": PoolView("joinable", ()),
         "cluster": ClusterState("master", 7, "host-0", view_age_seconds=0.5, certificate_ends_unix_seconds=NOW + 86400),
-        "problems": ("npu 1 is not well",),
+        "problems": (Problem("card.unfit", "npu 1 is not well"),),
         "events": tuple(
             Event(n, UNIX - 60 + n, ("info", "warning", "error")[n % 3], "unit.ready", "kvtier-engine-e0", f"event {n}")
             for n in range(1, 9)

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import argparse
 import json
-import time
 from pathlib import Path
 
 from ansible.module_utils.basic import AnsibleModule
 from ansible.module_utils.kvtierd_record import Record, RolloutError, read_file, read_link, switch_links
 
 MAX_RESTART_SECONDS = 3600  # the limit of restart --wait
-POLL_SECONDS = 5
 GATEWAY_KEY_SETTINGS = {"gateway.api_key_file", "gateway.tls_key_file"}
 ONLY_READINESS = ["--window", "0"]
 
@@ -210,7 +208,7 @@ class Host:
         return self._kvtierctl("apply", "--wait", *self._wait_args, *options)
 
     def _good_settings_id(self) -> int | None:
-        """The id under which kvtierd keeps the settings in force. Up to 0.3.0 it keeps none."""
+        """The id under which kvtierd keeps the settings in force."""
         try:
             return self._kvtierctl("rollback", "--list")["in_force"]
         except RolloutError:
@@ -252,13 +250,8 @@ class Host:
     def _restart_and_wait(self, engine: str) -> dict:
         """Restarts an engine, and returns its unit once the start has ended or the operator's time is over."""
         timeout_seconds = self._timeout_seconds()
-        # Before 0.5.0, restart --wait needs a number.
-        wait_seconds = min(timeout_seconds or MAX_RESTART_SECONDS, MAX_RESTART_SECONDS)
-        unit = self._kvtierctl("restart", engine, "--wait", str(wait_seconds))
-        while timeout_seconds is None and unit["state"] == "starting":  # ready_within ends that state
-            time.sleep(POLL_SECONDS)
-            unit = self._units()[engine]
-        return unit
+        limit = [] if timeout_seconds is None else [str(min(timeout_seconds, MAX_RESTART_SECONDS))]
+        return self._kvtierctl("restart", engine, "--wait", *limit)
 
     def _timeout_seconds(self) -> float | None:
         """Returns the --timeout that the operator has given, if any."""

@@ -168,9 +168,7 @@ class LeaseCoordinator:
             return LeadershipState(NodeRole.UNKNOWN, why=problem)
         view = self._master_tracker.view
         if view is not None and view.master != self._config.node:
-            return LeadershipState(
-                NodeRole.FOLLOWER, view.epoch, view.master, f"{view.master} is the master: {view.why}"
-            )
+            return LeadershipState(NodeRole.FOLLOWER, view.epoch, view.master, view.why)
         why = self._why_lost or self._elector.view(self._now()).why or "no voter has won an election yet"
         return LeadershipState(NodeRole.FOLLOWER, view.epoch if view is not None else 0, "", why)
 

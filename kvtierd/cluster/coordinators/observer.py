@@ -41,9 +41,7 @@ class ObserverCoordinator:
                 view.epoch,
                 why="the others take this node for the master, but it has no vote",
             )
-        return LeadershipState(
-            NodeRole.FOLLOWER, view.epoch, view.master, f"{view.master} is the master: {view.why}"
-        )
+        return LeadershipState(NodeRole.FOLLOWER, view.epoch, view.master, view.why)
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
         """Follows the master until cancelled; calls ``changed`` at the start and after each change."""

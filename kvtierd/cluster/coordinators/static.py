@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 import structlog
 
+from kvtierd.base.backoff import backoff_seconds
 from kvtierd.base.clock import boottime_seconds, unix_seconds
 from kvtierd.base.tasks import Job, spawn, write_in_thread
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
@@ -103,9 +104,11 @@ class StaticCoordinator:
             return LeadershipState(NodeRole.FOLLOWER, record.epoch, "", why)
         view = self._network.leader_cache.newest
         why = view.why if view is not None and view.epoch == record.epoch else ""
-        why = f"{record.master} is the master: {why or 'as last known'}"
         return LeadershipState(
-            NodeRole.FOLLOWER, record.epoch, record.master, "; ".join(filter(None, (why, self._problem)))
+            NodeRole.FOLLOWER,
+            record.epoch,
+            record.master,
+            "; ".join(filter(None, (why or "as last known", self._problem))),
         )
 
     async def run(self, changed: Callable[[LeadershipState], None]) -> None:
@@ -348,13 +351,13 @@ class StaticCoordinator:
         Ends early once this node is no longer the master of that epoch.
         """
         pending = set(self._network.links)
-        pause = MIN_ANNOUNCE_SECONDS
+        rounds = 0
         while pending and self._serving and self._record is not None and self._record.epoch == epoch:
             pending -= await self._network.send_heartbeats(pending)
             # A reload of the settings may have removed peers meanwhile.
             pending &= self._network.links.keys()
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, MAX_ANNOUNCE_SECONDS)
+            await asyncio.sleep(backoff_seconds(rounds, MIN_ANNOUNCE_SECONDS, MAX_ANNOUNCE_SECONDS))
+            rounds += 1
 
     async def _ask_to_take_over(self, to: str, epoch: int) -> int:
         """Asks the peer to succeed this master of ``epoch``, and returns the new epoch or raises ``ClusterError``.

@@ -23,6 +23,7 @@ from typing import Any
 
 import structlog
 
+from kvtierd.base.backoff import backoff_seconds
 from kvtierd.base.clock import boottime_seconds, kernel_boot_id
 from kvtierd.base.tasks import spawn, suppress_and_log, survive_errors_endless
 from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
@@ -437,7 +438,7 @@ class EtcdCoordinator:
         rounds = self._failures // len(self.config.endpoints)
         if self._failures % len(self.config.endpoints):
             return 0.0  # the next member may answer
-        pause_seconds: float = min(self.config.max_pause_seconds, _MIN_PAUSE_SECONDS * 2 ** min(rounds, 8))
+        pause_seconds = backoff_seconds(rounds, _MIN_PAUSE_SECONDS, self.config.max_pause_seconds)
         return pause_seconds * random.uniform(0.5, 1.0)
 
     def _publish_leadership(self, leadership: LeadershipState) -> None:

@@ -75,12 +75,12 @@ class HeartbeatSender:
         replies = await self._exchange_heartbeats(list(self._links), HELLO_SECONDS)
         return {name: reply.facts for name, reply in replies.items()}
 
-    async def ask_summaries(self, total_seconds: float) -> dict[str, pb.NodeSummary | None]:
-        """Asks all peers for their summaries, and returns those that came in time. ``None``: the peer is too old."""
+    async def ask_summaries(self, total_seconds: float) -> dict[str, pb.NodeSummary]:
+        """Asks all peers for their summaries, and returns those that came in time."""
         replies = await self._exchange_heartbeats(
             self._peers_reachable_first(), HELLO_SECONDS, total_seconds, wants_summary=True
         )
-        return {name: reply.summary for name, reply in replies.items()}
+        return {name: reply.summary for name, reply in replies.items() if reply.summary is not None}
 
     async def send_to_all(self, total_seconds: float) -> None:
         """Sends a heartbeat to as many peers as the time allows."""

@@ -12,6 +12,7 @@ import math
 import random
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 
+from kvtierd.base.backoff import backoff_seconds
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import OfferedView, PeerLink
@@ -206,8 +207,7 @@ class ViewStream:
 
     def _record_failure(self, target: str) -> None:
         """Counts the peer's failure and schedules a retry with exponential back-off and jitter."""
-        # The cap of 10 only bounds the power below; the back-off has reached its maximum before.
-        failures = self._failures[target] = min(self._failures.get(target, 0) + 1, 10)
-        backoff = min(MAX_BACKOFF_SECONDS, FIRST_BACKOFF_SECONDS * 2**failures)
+        failures = self._failures[target] = self._failures.get(target, 0) + 1
+        backoff = backoff_seconds(failures, FIRST_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
         self._failed_seconds[target] = self._now()
         self._retry_seconds[target] = self._now() + backoff * random.uniform(0.5, 1.0)

@@ -206,7 +206,7 @@ class ClusterStatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ClusterNode(_message.Message):
-    __slots__ = ("name", "role", "voter", "witness", "this_node", "version", "state", "engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes", "problems", "notes", "stopped")
+    __slots__ = ("name", "role", "voter", "witness", "this_node", "version", "state", "engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes", "problems", "notes", "stopped", "problem_records")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
     VOTER_FIELD_NUMBER: _ClassVar[int]
@@ -221,6 +221,7 @@ class ClusterNode(_message.Message):
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     NOTES_FIELD_NUMBER: _ClassVar[int]
     STOPPED_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_RECORDS_FIELD_NUMBER: _ClassVar[int]
     name: str
     role: str
     voter: bool
@@ -235,7 +236,8 @@ class ClusterNode(_message.Message):
     problems: _containers.RepeatedScalarFieldContainer[str]
     notes: _containers.RepeatedScalarFieldContainer[str]
     stopped: bool
-    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., voter: _Optional[bool] = ..., witness: _Optional[bool] = ..., this_node: _Optional[bool] = ..., version: _Optional[str] = ..., state: _Optional[str] = ..., engines_ready: _Optional[int] = ..., engines_planned: _Optional[int] = ..., pool_bytes: _Optional[int] = ..., planned_pool_bytes: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., stopped: _Optional[bool] = ...) -> None: ...
+    problem_records: _containers.RepeatedCompositeFieldContainer[ProblemRecord]
+    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., voter: _Optional[bool] = ..., witness: _Optional[bool] = ..., this_node: _Optional[bool] = ..., version: _Optional[str] = ..., state: _Optional[str] = ..., engines_ready: _Optional[int] = ..., engines_planned: _Optional[int] = ..., pool_bytes: _Optional[int] = ..., planned_pool_bytes: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., stopped: _Optional[bool] = ..., problem_records: _Optional[_Iterable[_Union[ProblemRecord, _Mapping]]] = ...) -> None: ...
 
 class ClusterTier(_message.Message):
     __slots__ = ("name", "query_tokens", "hit_tokens", "hit_rate")
@@ -551,7 +553,7 @@ class HitRateCurve(_message.Message):
     def __init__(self, reason: _Optional[str] = ..., summary: _Optional[str] = ..., points: _Optional[_Iterable[_Union[HitRateCurve.Point, _Mapping]]] = ..., measured_hit_rate: _Optional[float] = ..., sampling_rate: _Optional[float] = ..., error: _Optional[float] = ...) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("node", "series", "emulated", "epoch", "master", "backend", "version", "memcache_version", "tier_state", "tier_reasons", "tiers", "units", "clients", "hugepages", "problems", "endpoint_mode", "started", "at", "role", "master_why", "view_age_seconds", "paused", "last_decision", "next_decision", "dry_run", "notes", "gateway", "pending_restarts", "halted_restarts", "relay_processes", "relay_failures", "planning", "ignored_figures", "saves_paused", "awaits_turn", "curve", "benefits", "models", "outages", "waiting_restarts", "edit_note")
+    __slots__ = ("node", "series", "emulated", "epoch", "master", "backend", "version", "memcache_version", "tier_state", "tier_reasons", "tiers", "units", "clients", "hugepages", "problems", "endpoint_mode", "started", "at", "role", "master_why", "view_age_seconds", "paused", "last_decision", "next_decision", "dry_run", "notes", "gateway", "pending_restarts", "halted_restarts", "relay_processes", "relay_failures", "planning", "ignored_figures", "saves_paused", "awaits_turn", "curve", "benefits", "models", "outages", "waiting_restarts", "edit_note", "problem_records")
     NODE_FIELD_NUMBER: _ClassVar[int]
     SERIES_FIELD_NUMBER: _ClassVar[int]
     EMULATED_FIELD_NUMBER: _ClassVar[int]
@@ -593,6 +595,7 @@ class StatusReply(_message.Message):
     OUTAGES_FIELD_NUMBER: _ClassVar[int]
     WAITING_RESTARTS_FIELD_NUMBER: _ClassVar[int]
     EDIT_NOTE_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_RECORDS_FIELD_NUMBER: _ClassVar[int]
     node: str
     series: str
     emulated: bool
@@ -634,7 +637,28 @@ class StatusReply(_message.Message):
     outages: _containers.RepeatedCompositeFieldContainer[Outage]
     waiting_restarts: _containers.RepeatedCompositeFieldContainer[WaitingRestart]
     edit_note: str
-    def __init__(self, node: _Optional[str] = ..., series: _Optional[str] = ..., emulated: _Optional[bool] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., backend: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., tier_state: _Optional[str] = ..., tier_reasons: _Optional[_Iterable[str]] = ..., tiers: _Optional[_Iterable[_Union[Tier, _Mapping]]] = ..., units: _Optional[_Iterable[_Union[Unit, _Mapping]]] = ..., clients: _Optional[_Iterable[_Union[EndpointClient, _Mapping]]] = ..., hugepages: _Optional[_Union[Hugepages, _Mapping]] = ..., problems: _Optional[_Iterable[str]] = ..., endpoint_mode: _Optional[str] = ..., started: _Optional[float] = ..., at: _Optional[float] = ..., role: _Optional[str] = ..., master_why: _Optional[str] = ..., view_age_seconds: _Optional[float] = ..., paused: _Optional[bool] = ..., last_decision: _Optional[_Union[Decision, _Mapping]] = ..., next_decision: _Optional[_Union[Decision, _Mapping]] = ..., dry_run: _Optional[bool] = ..., notes: _Optional[_Iterable[str]] = ..., gateway: _Optional[_Union[Gateway, _Mapping]] = ..., pending_restarts: _Optional[_Iterable[str]] = ..., halted_restarts: _Optional[_Iterable[_Union[HaltedRestart, _Mapping]]] = ..., relay_processes: _Optional[int] = ..., relay_failures: _Optional[int] = ..., planning: _Optional[bool] = ..., ignored_figures: _Optional[_Iterable[str]] = ..., saves_paused: _Optional[bool] = ..., awaits_turn: _Optional[bool] = ..., curve: _Optional[_Union[HitRateCurve, _Mapping]] = ..., benefits: _Optional[_Iterable[_Union[PoolBenefit, _Mapping]]] = ..., models: _Optional[_Iterable[_Union[ModelTraffic, _Mapping]]] = ..., outages: _Optional[_Iterable[_Union[Outage, _Mapping]]] = ..., waiting_restarts: _Optional[_Iterable[_Union[WaitingRestart, _Mapping]]] = ..., edit_note: _Optional[str] = ...) -> None: ...
+    problem_records: _containers.RepeatedCompositeFieldContainer[ProblemRecord]
+    def __init__(self, node: _Optional[str] = ..., series: _Optional[str] = ..., emulated: _Optional[bool] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., backend: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., tier_state: _Optional[str] = ..., tier_reasons: _Optional[_Iterable[str]] = ..., tiers: _Optional[_Iterable[_Union[Tier, _Mapping]]] = ..., units: _Optional[_Iterable[_Union[Unit, _Mapping]]] = ..., clients: _Optional[_Iterable[_Union[EndpointClient, _Mapping]]] = ..., hugepages: _Optional[_Union[Hugepages, _Mapping]] = ..., problems: _Optional[_Iterable[str]] = ..., endpoint_mode: _Optional[str] = ..., started: _Optional[float] = ..., at: _Optional[float] = ..., role: _Optional[str] = ..., master_why: _Optional[str] = ..., view_age_seconds: _Optional[float] = ..., paused: _Optional[bool] = ..., last_decision: _Optional[_Union[Decision, _Mapping]] = ..., next_decision: _Optional[_Union[Decision, _Mapping]] = ..., dry_run: _Optional[bool] = ..., notes: _Optional[_Iterable[str]] = ..., gateway: _Optional[_Union[Gateway, _Mapping]] = ..., pending_restarts: _Optional[_Iterable[str]] = ..., halted_restarts: _Optional[_Iterable[_Union[HaltedRestart, _Mapping]]] = ..., relay_processes: _Optional[int] = ..., relay_failures: _Optional[int] = ..., planning: _Optional[bool] = ..., ignored_figures: _Optional[_Iterable[str]] = ..., saves_paused: _Optional[bool] = ..., awaits_turn: _Optional[bool] = ..., curve: _Optional[_Union[HitRateCurve, _Mapping]] = ..., benefits: _Optional[_Iterable[_Union[PoolBenefit, _Mapping]]] = ..., models: _Optional[_Iterable[_Union[ModelTraffic, _Mapping]]] = ..., outages: _Optional[_Iterable[_Union[Outage, _Mapping]]] = ..., waiting_restarts: _Optional[_Iterable[_Union[WaitingRestart, _Mapping]]] = ..., edit_note: _Optional[str] = ..., problem_records: _Optional[_Iterable[_Union[ProblemRecord, _Mapping]]] = ...) -> None: ...
+
+class ProblemRecord(_message.Message):
+    __slots__ = ("code", "message", "cause", "hint", "unit", "subject", "cluster_wide", "text")
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    HINT_FIELD_NUMBER: _ClassVar[int]
+    UNIT_FIELD_NUMBER: _ClassVar[int]
+    SUBJECT_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_WIDE_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    code: str
+    message: str
+    cause: str
+    hint: str
+    unit: str
+    subject: str
+    cluster_wide: bool
+    text: str
+    def __init__(self, code: _Optional[str] = ..., message: _Optional[str] = ..., cause: _Optional[str] = ..., hint: _Optional[str] = ..., unit: _Optional[str] = ..., subject: _Optional[str] = ..., cluster_wide: _Optional[bool] = ..., text: _Optional[str] = ...) -> None: ...
 
 class ModelTraffic(_message.Message):
     __slots__ = ("model", "gateway", "ready_engines", "engines", "source", "requests", "failures", "ttft_p50_seconds", "ttft_p95_seconds", "outage")

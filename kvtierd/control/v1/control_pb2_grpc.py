@@ -197,8 +197,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def PreviewApply(self, request, context):
-        """What Reload with restart_changed would do; changes nothing. A call of its own, because an older daemon would
-        ignore a new field of ReloadRequest and apply.
+        """What Reload with restart_changed would do; changes nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -238,7 +237,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def NodeLogs(self, request, context):
-        """Logs of any node. It is no field of Logs, since an older daemon would ignore that and send its own lines.
+        """Logs of any node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -7,11 +7,13 @@ docs/metrics.md is generated from this table.
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, Generic, TypeVar
 
 from kvtierd.base.events import Event
+from kvtierd.base.problems import Problem, distinct_lines
 from kvtierd.cluster.membership import ClusterState
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.node.stores.hit_proofs import ProofVerdict
@@ -68,7 +70,7 @@ class ExporterState:
     units: Sequence[UnitView] = ()
     tier: PoolView = dataclasses.field(default_factory=PoolView)
     cluster: ClusterState = dataclasses.field(default_factory=ClusterState)
-    problems: Sequence[str] = ()
+    problems: Sequence[Problem] = ()
     events: Sequence[Event] = ()
     actions: Mapping[tuple[str, str], int] = dataclasses.field(default_factory=dict)
     status: Callable[[], pb.StatusReply] = pb.StatusReply
@@ -213,7 +215,10 @@ _NODE: Final[MetricGroup[ExporterState]] = MetricGroup((), _single_item, (
            lambda n: {(n.version, n.snapshot.node if n.snapshot else ""): 1}, ("version", "node")),
     Metric("kvtierd_emulated", "1 if this node runs in emulation, so that no figure comes from an NPU.",
            lambda n: n.emulated),
-    Metric("kvtierd_problems", "Number of problems that kvtierctl status lists.", lambda n: len(n.problems)),
+    Metric("kvtierd_problems", "Number of problems that kvtierctl status lists.",
+           lambda n: len(distinct_lines(n.problems))),
+    Metric("kvtierd_problem", "Number of present problems with this code (see problems.md), by the unit that they concern.",
+           lambda n: collections.Counter((each.code, each.unit) for each in n.problems), ("code", "unit")),
     Metric("kvtierd_paused", "1 while an operator has paused this node.", lambda n: n.cluster.paused),
     AgeMetric("kvtierd_picture_age_seconds", "Age of the latest snapshot.",
         lambda n: n.snapshot.now_seconds if n.snapshot else None),

@@ -9,6 +9,7 @@ import structlog
 
 from kvtierd import __version__
 from kvtierd.base.clock import boottime_seconds, monotonic_seconds, unix_seconds
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job, next_tick
 from kvtierd.daemon.export.exporter import Exporter, ListenAddress
 from kvtierd.daemon.export.metric_table import ExporterState
@@ -25,6 +26,9 @@ SHOWN_EVENTS = 50
 RETRY_SECONDS = 30.0
 REFRESH_SECONDS = 5.0  # the charts have a sample every 15 s
 
+NOT_LISTENING = ProblemKind("exporter.failed", "Metrics and the status page are not served.")
+OLD_CERTIFICATES = ProblemKind("exporter.tls", "The exporter cannot read its renewed certificates.")
+
 
 class MetricsServer:
     """Listens at the address in ``[observe]``, and rebinds when that changes.
@@ -36,7 +40,7 @@ class MetricsServer:
         get_overview: Returns the other nodes.
 
     Attributes:
-        problem: Why it does not listen, or "".
+        problem: Why it does not listen, or keeps its old certificates.
     """
 
     def __init__(
@@ -52,7 +56,7 @@ class MetricsServer:
         self._status = status
         self._snapshot = snapshot
         self._actions = actions
-        self.problem = ""
+        self.problem: Problem | None = None
         # Set only while it listens. ``_rebind`` closes the one that it replaces, and ``close`` the last one.
         self._exporter: Exporter | None = None
         # The address and TLS settings of the last attempt to listen, whether or not it succeeded.
@@ -66,7 +70,10 @@ class MetricsServer:
         if self._exporter is not None and monotonic_seconds() >= self._next_refresh_seconds:
             self._next_refresh_seconds = next_tick(monotonic_seconds(), REFRESH_SECONDS)
             self._exporter.refresh(self._snapshot())
-            self.problem = self._exporter.tls_problem
+            self.problem = None
+            if cause := self._exporter.tls_problem:
+                message = "the exporter keeps its old certificates"
+                self.problem = OLD_CERTIFICATES(message, cause=cause, hint="check the files in [observe] tls")
         observe = self._node.settings.observe
         wanted = (observe.exporter, observe.tls)
         retry_due = self._exporter is None and monotonic_seconds() >= self._next_try_seconds
@@ -93,23 +100,25 @@ class MetricsServer:
         try:
             address = ListenAddress.parse(observe.exporter, tls=tls is not None)
             if address is None:
-                self.problem = ""
+                self.problem = None
                 # The exporter is off, so only changed settings lead to another attempt.
                 self._next_try_seconds = float("inf")
                 return
             exporter = Exporter(self.collect, get_overview=self._get_overview, tls=files)
             await exporter.start(address)
-        except Exception as error:
-            expected = isinstance(error, KvtierError)
-            if not expected:
+        except Exception as raised:
+            if isinstance(raised, KvtierError):
+                error = raised
+            else:
                 log.exception("exporter.failed")
-            text = str(error) if expected else f"internal error: {type(error).__name__}: {error}"
-            self.problem = text.splitlines()[0]
+                message = f"internal error: {type(raised).__name__}: {raised}"
+                error = KvtierError(message, hint="report it with kvtierctl support-bundle")
+            self.problem = NOT_LISTENING(error.message, cause=error.why, hint=error.hint)
             if not is_retry:
-                node.events.add("error", "exporter.failed", text)
+                node.events.add("error", "exporter.failed", str(error))
             return
         self._exporter = exporter
-        self.problem = ""
+        self.problem = None
         scheme = "https" if files is not None else "http"
         node.events.add(
             "info", "exporter.listens", f"metrics and status page at {scheme}://{observe.exporter}/"

@@ -93,6 +93,7 @@ def _status_fields(status: pb.StatusReply) -> dict[str, Any]:
         "models": [message_dict(row) for row in status.models[:MAX_SHOWN]],
         "units": [_unit_fields(unit) for unit in status.units[:MAX_SHOWN]],
         "problems": _sanitize_texts(status.problems),
+        "problem_records": [_sanitize_record(message_dict(r)) for r in status.problem_records[:MAX_SHOWN]],
         "notes": _sanitize_texts(status.notes),
         "ignored_figures": _sanitize_texts(status.ignored_figures),
         "curve": message_dict(status.curve) if status.HasField("curve") else None,
@@ -143,6 +144,7 @@ def _cluster_fields(reply: pb.ClusterStatusReply) -> dict[str, Any]:
     cluster["more_nodes"] = len(nodes[MAX_SHOWN:])
     for node in cluster["nodes"]:
         node["problems"] = _sanitize_texts(node["problems"])
+        node["problem_records"] = list(map(_sanitize_record, node["problem_records"]))
         node["notes"] = _sanitize_texts(node["notes"])
     cluster["notes"] = _sanitize_texts(cluster["notes"])
     cluster["nodes_with_notes"] = [node["name"] for node in nodes if node["notes"]]
@@ -256,6 +258,11 @@ def _engine_fields(engine: EngineSnapshot) -> dict[str, Any]:
 def _round_figure(value: float | None) -> float | None:
     """Rounds to four decimals, and passes ``None`` through."""
     return None if value is None else round(value, 4)
+
+
+def _sanitize_record(record: dict[str, Any]) -> dict[str, Any]:
+    texts = ("message", "cause", "hint", "subject", "text")
+    return record | {name: _sanitize_text(record[name]) for name in texts}
 
 
 def _sanitize_texts(texts: Sequence[str]) -> list[str]:

@@ -69,9 +69,8 @@ class ClusterVerbs:
             reply.problems.append(f"other nodes cannot reach this one: {network.problem}")
         if not reply.master:
             reply.problems.append(": ".join(filter(None, ("no master is known", leadership.why))))
-        reply.problems.extend(
-            filter(None, (node.membership.silent_master_problem, node.membership.pending_change_note))
-        )
+        for problem in filter(None, (node.membership.silent_master, node.membership.pending_change)):
+            reply.problems.append(problem.text)
         local_facts = network.facts()
         for peer in network.settings.peers:
             reply.peers.append(
@@ -166,7 +165,7 @@ class ClusterVerbs:
         # Its MetaService first: starting one takes seconds, in which nobody would have hits.
         await membership.network.prepare(to, old_epoch, PERMIT_SECONDS, PREPARE_SECONDS)
         if isinstance(membership.coordinator, LeaseCoordinator):
-            # A target of an older release does not wait until it is electable. Wait while the MetaService here still runs.
+            # Until the target is electable, the MetaService here must keep running.
             await membership.coordinator.wait_for_successor(to)
         await Switchover(node, self._pool, self._mastership, self._steps, to).run()
         ends_at = max(began + wait_seconds, monotonic_seconds() + MIN_WAIT_SECONDS)

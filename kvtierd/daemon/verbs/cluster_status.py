@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from kvtierd import __version__
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
-from kvtierd.base.problems import Problem
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job
 from kvtierd.cluster.peers.summary import add_problems, problems_of, to_short_line
 from kvtierd.cluster.peers.wire import MAX_ENGINES, MAX_MESSAGE_BYTES, MAX_PROBLEMS
@@ -14,6 +14,7 @@ from kvtierd.cluster.v1.peers_pb2 import NodeSummary
 from kvtierd.control.handlers import verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.engine_differences import engine_differences
+from kvtierd.daemon.report import problem_message
 from kvtierd.daemon.status import StatusCollector
 from kvtierd.observe.snapshot import TIERS, TierWindow, sum_engines
 from kvtierd.plan.pool.memory import pool_holders
@@ -25,6 +26,11 @@ from kvtierd.units.views import UnitView
 
 ASK_SECONDS = 8.0  # for all nodes together
 MAX_SUMMARY_BYTES = MAX_MESSAGE_BYTES // 2  # the heartbeat that carries it needs the rest
+
+NO_ANSWER = ProblemKind("cluster.no-answer", "A node does not answer; only in `status --cluster`.")
+MORE_PROBLEMS = ProblemKind(
+    "cluster.more-problems", "A node has more problems than `status --cluster` lists."
+)
 
 
 class ClusterStatusVerbs:
@@ -73,12 +79,10 @@ class ClusterStatusVerbs:
         membership = self._node.membership
         summaries = await membership.network.heartbeat.ask_summaries(ASK_SECONDS)
         peers = self._peers()
-        local_summary = self.summary()
         # Outside a cluster no node is listed, so this one is added, without a role.
         if not peers.peers:
             peers.peers.add(name=membership.name, this_node=True, voter=True, version=__version__)
-            add_problems(local_summary, (Problem("", line) for line in peers.problems))
-        self._reply = cluster_message(peers, summaries | {membership.name: local_summary})
+        self._reply = cluster_message(peers, summaries | {membership.name: self.summary()})
         self._reply.at = unix_seconds()
         self._answered_seconds = monotonic_seconds()
 
@@ -100,14 +104,14 @@ class ClusterStatusVerbs:
             pool_bytes=sum(size_bytes for unit, size_bytes in providers.items() if unit in running),
             planned_pool_bytes=sum(providers.values()),
             tiers=[_tier_counts(tier) for tier in state.tiers],
-            notes=_bounded_lines(self._status.change_notes(), "notes"),
+            notes=_bound_notes(self._status.change_notes()),
             stopped=self._node.is_stopped,
             engines=self._running_engines()[:MAX_ENGINES],
             emulated=state.plan is not None and state.plan.emulated,
             gateway_traffic=self._status.traffic.gateway_figures(),
             engine_traffic=self._status.traffic.engine_figures(),
         )
-        add_problems(summary, (Problem("", line) for line in _bounded_lines(state.problems, "problems")))
+        add_problems(summary, _bound_problems(state.problems))
         while summary.engines and summary.ByteSize() > MAX_SUMMARY_BYTES:
             summary.engines.pop()
         return summary
@@ -160,12 +164,22 @@ class ClusterStatusVerbs:
         return {unit.id: sizes[unit.id] for unit in plan.units if unit.id in sizes}
 
 
-def _bounded_lines(texts: Sequence[str], plural_noun: str) -> list[str]:
-    """Returns the texts as at most ``MAX_PROBLEMS`` short lines. If some are left out, the last counts them."""
-    lines = [to_short_line(text) for text in texts]
+def _bound_problems(problems: Sequence[Problem]) -> list[Problem]:
+    """Returns at most ``MAX_PROBLEMS``, one for each line. If some are left out, the last counts them."""
+    by_line = {problem.text: problem for problem in problems}
+    kept = list(by_line.values())
+    if len(kept) > MAX_PROBLEMS:
+        more = len(kept) - MAX_PROBLEMS + 1  # the one that counts them takes a place too
+        kept[-more:] = [MORE_PROBLEMS(f"{more} more problems", hint="kvtierctl status there lists them")]
+    return kept
+
+
+def _bound_notes(notes: Sequence[str]) -> list[str]:
+    """Returns at most ``MAX_PROBLEMS`` short lines. If some are left out, the last counts them."""
+    lines = [to_short_line(note) for note in notes]
     if len(lines) > MAX_PROBLEMS:
-        more = len(lines) - MAX_PROBLEMS + 1  # the line that counts them takes a place too
-        lines[-more:] = [f"{more} more {plural_noun}; kvtierctl status there lists them"]
+        more = len(lines) - MAX_PROBLEMS + 1
+        lines[-more:] = [f"{more} more notes; kvtierctl status there lists them"]
     return lines
 
 
@@ -179,11 +193,8 @@ def _tier_counts(tier: pb.Tier) -> NodeSummary.TierCounts:
     )
 
 
-def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | None]) -> pb.ClusterStatusReply:
-    """Joins the nodes and their summaries.
-
-    A node without an entry has not answered. A node with ``None`` runs a release that is too old to send a summary.
-    """
+def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary]) -> pb.ClusterStatusReply:
+    """Joins the nodes and their summaries. A node without a summary has not answered."""
     reply = pb.ClusterStatusReply(
         cluster=peers.cluster, mode=peers.mode, master=peers.master, epoch=peers.epoch
     )
@@ -203,27 +214,25 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary | Non
             node.pool_bytes = summary.pool_bytes
             node.planned_pool_bytes = summary.planned_pool_bytes
             node.state = "problems" if summary.problems else "ok"
-            node.problems.extend(problem.text for problem in problems_of(summary))
+            node.problem_records.extend(map(problem_message, problems_of(summary)))
             node.notes.extend(summary.notes)
             node.stopped = summary.stopped
             answers[peer.name] = summary
             # The pool's size comes from the master, or from a node outside a cluster, which has no role.
             if peer.name == peers.master or not peer.role:
                 _set_pool_size(reply, summary)
-        elif peer.name in summaries:
-            node.state = "too-old"
-            node.problems.append(
-                f"kvtierd {peer.version} is too old to tell its status; run kvtierctl status there"
-            )
         else:
             node.state = "no-answer"
             node.stopped = peer.stopped
-            node.problems.append(peer.problem or f"no answer within {ASK_SECONDS:g} s")
+            message = peer.problem or f"no answer within {ASK_SECONDS:g} s"
+            hint = "" if peer.stopped else "check that host, and systemctl status kvtierd there"
+            node.problem_records.append(problem_message(NO_ANSWER(message, hint=hint, subject=peer.name)))
+        node.problems.extend(record.text for record in node.problem_records)
     reply.emulated = any(summary.emulated for summary in answers.values())
     gateways = {name: s.gateway_traffic for name, s in answers.items() if s.HasField("gateway_traffic")}
     reply.models.extend(model_rows(gateways, [summary.engine_traffic for summary in answers.values()]))
     reply.notes.extend(engine_differences(answers))
-    reply.tiers.extend(_sum_tiers(filter(None, summaries.values())))
+    reply.tiers.extend(_sum_tiers(summaries.values()))
     return reply
 
 

@@ -62,7 +62,8 @@ class ChangeDescriber:
         reply.notes.extend(new.gateway.notes)
         reply.failing_requests.extend(new.gateway.failing_requests)
         reply.lost_names.extend(self._names_lost(new.plan, new.revision.served_names))
-        reply.notes.extend(filter(None, [self._node.membership.describe_pending_change(new.settings)]))
+        if pending := self._node.membership.describe_pending_change(new.settings):
+            reply.notes.append(pending.text)
         return reply
 
     async def add_halted_restarts(self, new: CandidatePlan, reply: pb.ReloadReply) -> None:

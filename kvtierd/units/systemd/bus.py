@@ -17,6 +17,7 @@ from dbus_fast.errors import AuthError, DBusError
 from dbus_fast.message import Message
 from dbus_fast.unpack import unpack_variants
 
+from kvtierd.base.backoff import backoff_seconds
 from kvtierd.base.tasks import BackgroundTasks, spawn, suppress_and_log, survive_errors_endless
 from kvtierd.errors import UnitError
 
@@ -224,7 +225,7 @@ class SystemdBus:
 
     async def _keep_connected(self) -> None:
         """Reconnects with backoff after each disconnect, and then calls ``on_gap``. Runs until cancelled."""
-        backoff = FIRST_BACKOFF_SECONDS
+        failures = 0
         while True:
             reconnected = False
             with survive_errors_endless("reconnecting to the message bus"):
@@ -237,10 +238,10 @@ class SystemdBus:
                     _log.info("the message bus is back")
                     self._on_gap()
             if reconnected:
-                backoff = FIRST_BACKOFF_SECONDS
+                failures = 0
             else:
-                await asyncio.sleep(backoff)
-                backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
+                await asyncio.sleep(backoff_seconds(failures, FIRST_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS))
+                failures += 1
 
     async def _wait_for_disconnect(self) -> None:
         """Waits until the open connection, if any, ends; then logs that, drops it and calls ``on_gap``."""

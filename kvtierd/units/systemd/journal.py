@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 import structlog
 
+from kvtierd.base.backoff import backoff_seconds
 from kvtierd.base.tasks import spawn, suppress_and_log, survive_errors_endless
 from kvtierd.errors import UnitError
 from kvtierd.units.backend import UnitProcess
@@ -402,7 +403,7 @@ class LastLinesCache:
 
     async def _follow(self) -> None:
         """Adds the slice's new entries to the caches of known runs for ever, restarting journalctl with backoff."""
-        backoff = BACKOFF_SECONDS
+        failures = 0
         match = [f"_SYSTEMD_SLICE={self._slice}", "_TRANSPORT=stdout"]
         while True:
             # From a little earlier: between its start and its first read nothing may be missed.
@@ -415,7 +416,7 @@ class LastLinesCache:
                     ) as process:
                         assert process.stdout is not None
                         async for entry in _parse_stream(process.stdout):
-                            backoff = BACKOFF_SECONDS
+                            failures = 0
                             marked = marker.mark(entry)
                             if entry.instance in self._runs:
                                 self._runs[entry.instance].add(marked)
@@ -424,5 +425,5 @@ class LastLinesCache:
             # Lines are missed until journalctl runs again, so the next ``tail`` must read the journal.
             for run in self._runs.values():
                 run.complete = False
-            await asyncio.sleep(backoff)
-            backoff = min(2 * backoff, MAX_BACKOFF_SECONDS)
+            await asyncio.sleep(backoff_seconds(failures, BACKOFF_SECONDS, MAX_BACKOFF_SECONDS))
+            failures += 1

@@ -56,19 +56,39 @@ def test_the_hit_rate_is_weighted_by_tokens_and_skips_half_a_count(run):
     assert told["tiers"] == [{"name": "L3", "query_tokens": 1000, "hit_tokens": 900, "hit_rate": 0.9}]
 
 
-def test_a_silent_node_and_an_old_one_are_not_healthy(run):
-    peers, summaries = healthy_peers(), healthy_summaries() | {"n2": None}
-    peers.peers[1].version, peers.peers[2].problem = "0.2.0", "there is no route to it"
+def test_a_silent_node_is_not_healthy(run):
+    peers, summaries = healthy_peers(), healthy_summaries()
+    peers.peers[2].problem = "there is no route to it"
     del summaries["n3"]
     code, lines = run(peers, summaries)
-    assert code == 1
-    assert lines[4:6] == ["n2 follower too old ? ?", "n3 follower no answer ? ?"]
-    assert "hit rate (1 of 3 nodes): L1 31.2% of all tokens, L3 68.7% of the rest" in lines
-    assert lines[-2].startswith("! n2: kvtierd 0.2.0 is too old")
-    assert lines[-1] == "! n3: there is no route to it"
+    assert (code, lines[5]) == (1, "n3 follower no answer ? ?")
+    assert "hit rate (2 of 3 nodes): L1 31.2% of all tokens, L3 68.7% of the rest" in lines
+    assert lines[-1].startswith("! n3: there is no route to it; check that host")
     code, lines = run(peers, summaries, "--json")
-    shown = [(node["state"], node["engines_ready"]) for node in json.loads("".join(lines))["nodes"]]
-    assert (code, shown) == (1, [("ok", 2), ("too-old", None), ("no-answer", None)])
+    silent = json.loads("".join(lines))["nodes"][2]
+    assert (code, silent["state"], silent["engines_ready"]) == (1, "no-answer", None)
+    assert [(each["code"], each["subject"]) for each in silent["problem_records"]] == [
+        ("cluster.no-answer", "n3")
+    ]
+
+
+@pytest.mark.parametrize(
+    ("is_cluster_wide", "second_subject", "expected"),
+    [
+        (True, "chat", ["! n1 and n2: 7 requests failed"]),
+        (True, "coder", ["! n1: 7 requests failed", "! n2: 9 requests failed"]),
+        (False, "chat", ["! n1: 7 requests failed", "! n2: 9 requests failed"]),
+    ],
+)
+def test_a_fault_of_the_cluster_is_joined_by_its_code_and_subject(
+    run, is_cluster_wide, second_subject, expected
+):
+    summaries = healthy_summaries()
+    kind = {"code": "a.b", "is_cluster_wide": is_cluster_wide}
+    summaries["n1"].problems.add(**kind, message="7 requests failed", subject="chat")
+    summaries["n2"].problems.add(**kind, message="9 requests failed", subject=second_subject)
+    _, lines = run(healthy_peers(), summaries)
+    assert [line for line in lines if line.startswith("!")] == expected
 
 
 def test_five_hundred_nodes_fit_a_screen_or_two_and_the_one_in_trouble_is_on_it(run):
@@ -99,7 +119,7 @@ def test_a_cause_comes_first_and_once(run):
     summaries = healthy_summaries()
     for name in ("n1", "n2"):
         summaries[name].problems.add(message=f"engine-a on n3 did not come back ({cause}), so it is halted")
-    summaries["n3"].problems.add(message=f"engine-a has ended: {cause}; kvtierctl rollback")
+    summaries["n3"].problems.add(message="engine-a has ended", cause=cause, hint="kvtierctl rollback")
     _, lines = run(healthy_peers(), summaries)
     assert lines[-2:] == [
         f"! n3: engine-a has ended: {cause}; kvtierctl rollback",
@@ -117,7 +137,7 @@ def test_the_samples_do_not_depend_on_the_terminal(monkeypatch):
 
 def test_peers_on_a_follower_names_the_master_once(capsys):
     reply = healthy_peers()
-    reply.role, reply.why = "follower", "n1 is the master: the settings name it"
+    reply.role, reply.why = "follower", "the settings name it"
     cluster._print_peers(reply, as_json=False)
     assert "epoch 1; the settings name it" in capsys.readouterr().out
 

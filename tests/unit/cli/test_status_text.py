@@ -97,6 +97,7 @@ def test_an_error_stands_once_and_before_what_follows_from_it(monkeypatch):
     reply.problems.extend(
         [f"the pool is down: the MetaService has crashed: {error}", f"meta-main has ended: {error}"]
     )
+    reply.problem_records.add(text=reply.problems[1], cause=error)
     shown = lines(reply)
     assert "\n".join(shown).count(error) == 1
     assert shown[-2:] == [

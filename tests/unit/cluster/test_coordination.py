@@ -115,7 +115,7 @@ async def test_other_peers_are_followed_and_links_to_the_rest_are_kept():
     )
     membership.send_heartbeats = lambda: None
     assert await membership.apply_peer_changes() == "the peers are now host-a, host-b, d"
-    assert (list(membership.network.links), membership.pending_change_note) == (["host-b", "d"], "")
+    assert (list(membership.network.links), membership.pending_change) == (["host-b", "d"], None)
     assert membership.network.links["host-b"] is kept
     with pytest.raises(ClusterError, match="host-c is not among the peers"):
         await membership.network.prepare("host-c", 1, 1.0, 1.0)
@@ -137,14 +137,14 @@ async def test_what_needs_a_restart_is_named_and_not_followed(change, said):
     chosen.append(cluster_settings(insecure=True, **change))
     assert await membership.apply_peer_changes() == ""
     assert list(membership.network.links) == ["host-b", "host-c"]
-    assert said in membership.pending_change_note
+    assert said in membership.pending_change.text
 
 
 async def test_a_node_that_is_cut_off_is_not_told_to_stop_the_others():
     chosen = [cluster_settings(insecure=True, port=5600)]
     membership = member(chosen)
     chosen.append(cluster_settings(insecure=True))
-    assert "until kvtierd is restarted" in membership.pending_change_note
+    assert "until kvtierd is restarted" in membership.pending_change.text
 
 
 @pytest.mark.parametrize(("days", "notes", "problems"), [(31, 0, 0), (29, 1, 0), (-1, 0, 1)])
@@ -152,5 +152,5 @@ async def test_a_certificate_near_its_end_is_a_note_and_past_it_a_problem(tmp_pa
     ends = datetime.datetime.now(datetime.UTC).replace(microsecond=0) + datetime.timedelta(days=days)
     membership = member([cluster_settings(put(tmp_path, trustme.CA(), "host-a", expires_at=ends))])
     assert len(membership.notes()) == notes
-    assert sum("node.pem expired on" in text for text in membership.problems()) == problems
+    assert sum(each.code == "certs.dates" for each in membership.problems()) == problems
     assert membership.state().certificate_ends_unix_seconds == ends.timestamp()

@@ -45,7 +45,7 @@ async def test_the_master_names_a_lost_voter_until_it_is_back(lab, monkeypatch, 
     else:  # its settings no longer list the master
         link = voter.network.links.pop(master.name)
     (problem,) = await lab.until(membership.problems, 3)
-    assert f"the voter {voter.name} " in problem
+    assert (problem.code, problem.subject) == ("cluster.voter-unreachable", voter.name)
     if fault == "dead":
         await voter.start()
     else:
@@ -59,7 +59,9 @@ async def test_a_master_that_is_not_heard_of_is_a_problem_until_it_is_heard_agai
         cache, membership = lab["d"].network.leader_cache, membership_of(lab["d"])
         cache.offer(ClusterView(3, "a"), 1, 126.0, "b")
         await lab.until(lambda: lab["d"].leadership.master)
-        assert membership.problems() == ["the master a has not been heard of for 2m06s"]
+        assert [each.message for each in membership.problems()] == [
+            "the master a has not been heard of for 2m06s"
+        ]
         cache.offer(ClusterView(3, "a"), 1, SILENCE_SECONDS - 10, "b")
         assert membership.problems() == []
 
@@ -69,7 +71,7 @@ async def test_a_master_that_is_only_remembered_has_no_age(tmp_path):
     async with running(lab, "b"):
         await lab.until(lambda: lab["b"].network.leader_cache.newest)
         (problem,) = membership_of(lab["b"]).problems()
-        assert "a has not been heard of since this kvtierd started" in problem
+        assert "a has not been heard of since this kvtierd started" in problem.message
 
 
 async def test_without_a_majority_the_reason_is_not_that_no_master_is_known(lab):
@@ -79,7 +81,7 @@ async def test_without_a_majority_the_reason_is_not_that_no_master_is_known(lab)
         await lab[name].stop()
     await lab.until(lambda: master.leadership.role != "master")
     assert membership_of(master).state().master == "", "its own last view does not make it the master"
-    assert "who is the master is not known" in membership_of(master).problems()[0]
+    assert membership_of(master).problems()[0].code == "cluster.no-master"
     master.coordinator._why_lost = ""  # as after a restart of its daemon
     await lab.until(lambda: "lease" not in master.leadership.why)
     assert "no master is known" not in master.leadership.why

@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 
+from kvtierd.base.problems import Problem
 from kvtierd.cluster.peers import heartbeat
 from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import HeartbeatReply, PeerLink
@@ -45,7 +46,10 @@ def test_an_engine_that_has_left_the_pool_brings_no_memory(tmp_path):
 
 @pytest.mark.parametrize(("count", "last"), [(MAX_PROBLEMS, "two"), (100, "93 more problems")])
 def test_any_problems_make_a_summary_that_peers_accept(tmp_path, count, last):
-    summary = verbs_of(make_node(tmp_path), ["two\nlines \x1b[31m\ud800" + "x" * 5000] * count).summary()
+    text = "two\nlines \x1b[31m\ud800" + "x" * 5000
+    problems = [Problem("a.b", f"{text}{n}", text, text, text, text) for n in range(count)]
+    summary = verbs_of(make_node(tmp_path), problems).summary()
+    assert summary.ByteSize() <= cluster_status.MAX_SUMMARY_BYTES
     assert len(validate_summary(summary).problems) == MAX_PROBLEMS
     assert summary.problems[-1].message.startswith(last)
 
@@ -63,7 +67,7 @@ async def test_the_page_asks_only_when_it_is_due_and_gets_nothing_outdated(tmp_p
     await verbs.job.wait()
 
 
-async def test_new_old_faulty_and_dead_peers_are_told_apart(tmp_path):
+async def test_only_sound_summaries_count(tmp_path):
     lab = Lab(tmp_path, "abcde", mode="static")
     async with running(lab, *"abcd"):
         summary = lab["b"].network.handlers.summary = mock.Mock(return_value=NodeSummary(engines_ready=2))
@@ -71,7 +75,7 @@ async def test_new_old_faulty_and_dead_peers_are_told_apart(tmp_path):
         network = lab["a"].network
         assert all([await network.reach(name, 10) for name in "bcd"])
         summary.assert_not_called()
-        assert await network.heartbeat.ask_summaries(10) == {"b": NodeSummary(engines_ready=2), "c": None}
+        assert await network.heartbeat.ask_summaries(10) == {"b": NodeSummary(engines_ready=2)}
 
 
 @pytest.mark.slow

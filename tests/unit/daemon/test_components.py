@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 
 from kvtierd.base import tasks
+from kvtierd.base.problems import Problem
 from kvtierd.daemon.component_table import CloseStage, Component, ComponentTable, Topic
 from kvtierd.daemon.components import list_components
 from kvtierd.daemon.wiring import Wiring
@@ -50,7 +51,7 @@ async def break_step(lab, name):
 
 
 async def failing_tasks(lab):
-    return [problem for problem in (await lab.status()).problems if problem.startswith("the task")]
+    return [each.text for each in (await lab.status()).problem_records if each.code == "task.failing"]
 
 
 async def run_until_replaced(lab, old_pid):
@@ -160,13 +161,13 @@ def test_a_repeated_name_or_a_later_need_is_refused(table, first):
 def test_problems_are_listed_worst_first_although_one_component_raises(table):
     table.fill(
         [
-            Component(name="a", topic=Topic.POOL, problems=lambda: ["mild", ""]),
+            Component(name="a", topic=Topic.POOL, problems=lambda: [Problem("a.mild", ""), None]),
             Component(name="b", topic=Topic.UNITS, problems=mock.Mock(side_effect=ValueError())),
-            Component(name="c", topic=Topic.WRONG_BLOCKS, problems=lambda: ["worst"]),
+            Component(name="c", topic=Topic.WRONG_BLOCKS, problems=lambda: [Problem("c.worst", "")]),
         ]
     )
     for _ in range(tasks.REPEATED_FAILURES):
-        assert table.problems() == ["worst", "mild"]
+        assert [problem.code for problem in table.problems()] == ["c.worst", "a.mild"]
     assert [failure.name for failure in tasks.repeated_failures()] == ["list the problems of b"]
 
 

@@ -125,7 +125,7 @@ async def test_it_listens_and_moves_with_the_settings(server: ServerDriver) -> N
     await server.listen("off")
     assert not await answers(second)
     await server.round(later=100.0)
-    assert (server.metrics_server.problem, len(event_messages(server.node, "exporter.listens"))) == ("", 2)
+    assert (server.metrics_server.problem, len(event_messages(server.node, "exporter.listens"))) == (None, 2)
     await server.listen(f"127.0.0.1:{second}")
     assert await answers(second)
 
@@ -139,12 +139,12 @@ async def test_a_port_that_is_taken_is_said_once_and_tried_again(
         await server.round(later=31.0)
     (said,) = event_messages(server.node, "exporter.failed")
     assert f"cannot listen on 127.0.0.1:{port}" in said
-    assert server.metrics_server.problem == InOrder("listen", f"127.0.0.1:{port}")
+    assert server.metrics_server.problem.text == InOrder("listen", f"127.0.0.1:{port}")
     taken.close()
     await server.round(later=1.0)
     assert server.metrics_server.problem, "not at once: a port is not asked for in every round"
     await server.round(later=31.0)
-    assert server.metrics_server.problem == ""
+    assert server.metrics_server.problem is None
     assert await answers(port)
 
 
@@ -154,7 +154,7 @@ async def test_a_port_that_is_taken_does_not_keep_it_from_another(
     port = free_port()
     await server.listen(f"127.0.0.1:{taken.getsockname()[1]}")
     await server.listen(f"127.0.0.1:{port}")
-    assert (server.metrics_server.problem, await answers(port)) == ("", True)
+    assert (server.metrics_server.problem, await answers(port)) == (None, True)
 
 
 async def test_certificates_that_cannot_be_used_are_said(server: ServerDriver) -> None:
@@ -162,7 +162,7 @@ async def test_certificates_that_cannot_be_used_are_said(server: ServerDriver) -
     await server.listen(f"127.0.0.1:{port}", tls={"ca": "/no/ca", "cert": "/no/cert", "key": "/no/key"})
     (said,) = event_messages(server.node, "exporter.failed")
     assert "certificates cannot be used" in said
-    assert server.metrics_server.problem == InOrder("certificates")
+    assert server.metrics_server.problem.text == InOrder("certificates")
     assert not await answers(port), "and not without them"
 
 
@@ -177,7 +177,7 @@ async def test_a_fault_of_ours_is_said_too(server: ServerDriver, monkeypatch: py
     assert event_messages(server.node, "exporter.failed") == [
         InOrder("internal", "ZeroDivisionError", "by zero")
     ]
-    assert server.metrics_server.problem == InOrder("internal", "ZeroDivisionError", "by zero")
+    assert server.metrics_server.problem.text == InOrder("internal", "ZeroDivisionError", "by zero")
     await server.round(later=31.0)
     assert await answers(port)
 
@@ -190,7 +190,7 @@ async def test_what_is_shown_is_the_node_now(server: ServerDriver) -> None:
     shown = server.metrics_server.collect()
     assert (shown.cluster.master, shown.cluster.epoch, shown.cluster.paused) == ("b", 4, True)
     assert (len(shown.events), shown.problems) == (50, server.status.read().problems)
-    assert "a problem" in shown.problems
+    assert "a problem" in [problem.text for problem in shown.problems]
     assert shown.actions == {("pool-small", "done"): 2}
 
 

@@ -6,9 +6,10 @@ from types import SimpleNamespace
 import pytest
 
 from kvtierd.base.events import EventLog
-from kvtierd.daemon.report import partial_stop_problems, unit_problems
+from kvtierd.base.problems import distinct_lines
 from kvtierd.daemon.status import blocked_restart_problems
 from kvtierd.daemon.storage import StorageWatch
+from kvtierd.daemon.unit_problems import partial_stop_problems, unit_problems
 from kvtierd.node.restart_queue import Restart, WaitReason
 from tests.support.mentions import InOrder, Mentions
 from tests.support.node_lab import make_node
@@ -21,8 +22,8 @@ POOL, A, B = "kvtier-pool-0", "kvtier-engine-a", "kvtier-engine-b"
     [
         ((), []),
         ((A,), []),
-        ((A, B), [Mentions("every engine is stopped")]),
-        ((POOL,), [Mentions(f"kvtierctl start {POOL}")]),
+        ((A, B), [("engine.all-stopped", "")]),
+        ((POOL,), [("pool.unit-stopped", POOL)]),
         ((POOL, A, B), []),
     ],
 )
@@ -30,7 +31,7 @@ def test_a_node_that_is_half_stopped(tmp_path, stopped, problems):
     supervisor = make_node(tmp_path, POOL, A, B).supervisor
     for unit in stopped:
         supervisor.show(unit, "stopped", pid=None)
-    assert partial_stop_problems(supervisor.views()) == problems
+    assert [(each.code, each.unit) for each in partial_stop_problems(supervisor.views())] == problems
 
 
 async def test_events_are_written_late_and_the_problem_goes(tmp_path):
@@ -40,7 +41,7 @@ async def test_events_are_written_late_and_the_problem_goes(tmp_path):
     for text in ("one", "two"):
         node.events.add("info", "kind", text)
     await watch.check()
-    assert watch.problems() == [Mentions("2 events")]
+    assert distinct_lines(watch.problems()) == [Mentions("2 events")]
     blocked.unlink()
     await watch.check()
     assert watch.problems() == []
@@ -56,7 +57,7 @@ async def test_a_directory_without_blocks_or_inodes_is_full(tmp_path, monkeypatc
     monkeypatch.setattr(os, "statvfs", lambda _: SimpleNamespace(**roomy | usage))
     watch = StorageWatch(make_node(tmp_path))
     await watch.check()
-    assert any("the logs directory" in problem for problem in watch.problems()) == full
+    assert any("the logs directory" in problem.text for problem in watch.problems()) == full
 
 
 @pytest.mark.parametrize(
@@ -66,8 +67,14 @@ def test_units_with_one_error_share_a_problem_with_one_command(tmp_path, changed
     supervisor = make_node(tmp_path, POOL, A, B).supervisor
     for unit in (A, B):
         supervisor.show(unit, "backoff", pid=None, reason="out of memory")
-    supervisor.show(POOL, "failed", pid=None, reason="no such file; then kvtierctl start pool-0")
-    of_holder, of_engines = unit_problems(supervisor.views(), changed)
+    supervisor.show(POOL, "failed", pid=None, reason="no such file")
+    problems = unit_problems(supervisor.views(), changed)
+    assert [(each.code, each.unit, each.cause) for each in problems] == [
+        ("unit.failed", POOL, "no such file"),
+        ("unit.backoff", A, "out of memory"),
+        ("unit.backoff", B, "out of memory"),
+    ]
+    of_holder, of_engines = distinct_lines(problems)
     assert of_engines == InOrder(A, B, "have ended", "out of memory", command)
     assert (of_holder.count("kvtierctl"), of_engines.count("kvtierctl")) == (1, 1)
 
@@ -86,13 +93,13 @@ def test_units_with_one_error_share_a_problem_with_one_command(tmp_path, changed
 def test_a_failed_start_is_one_problem_until_the_unit_serves(tmp_path, state, fields, expected):
     supervisor = make_node(tmp_path, A).supervisor
     supervisor.show(A, state, **fields)
-    assert unit_problems(supervisor.views(), {A}) == ([expected] if expected else [])
+    assert distinct_lines(unit_problems(supervisor.views(), {A})) == ([expected] if expected else [])
 
 
 def test_a_correction_that_loads_is_not_to_be_rolled_back(tmp_path):
     supervisor = make_node(tmp_path, A).supervisor
     supervisor.show(A, "starting", earlier_start_error="no memory")
-    (problem,) = unit_problems(supervisor.views(), {A})
+    (problem,) = distinct_lines(unit_problems(supervisor.views(), {A}))
     assert problem == InOrder("other settings", "no memory")
     assert "rollback" not in problem
 
@@ -108,7 +115,7 @@ def test_a_correction_that_loads_is_not_to_be_rolled_back(tmp_path):
 def test_an_engine_with_a_failed_part(tmp_path, state, problems):
     supervisor = make_node(tmp_path, A).supervisor
     supervisor.show(A, state, pid=None)
-    assert unit_problems(supervisor.views(), failed_parts={A: ["n2"]}) == problems
+    assert distinct_lines(unit_problems(supervisor.views(), failed_parts={A: ["n2"]})) == problems
 
 
 def test_a_halt_is_one_short_problem_that_begins_with_its_cause(tmp_path):
@@ -116,7 +123,9 @@ def test_a_halt_is_one_short_problem_that_begins_with_its_cause(tmp_path):
     cause = "engine-a on n2 did not come back from a change (out of memory)"
     for unit in (A, B):
         node.restarts.enqueue(Restart(unit, "settings", "changed")).mark_waiting(WaitReason.HALT, cause)
-    (problem,) = blocked_restart_problems(node)
+    problems = blocked_restart_problems(node)
+    assert [(each.code, each.unit) for each in problems] == [("change.halted", A), ("change.halted", B)]
+    (problem,) = distinct_lines(problems)
     assert problem.startswith(cause)
     assert problem == InOrder(A, B, "kvtierctl rollback", "kvtierctl why")
     assert "--ignore-halt" not in problem

@@ -158,7 +158,7 @@ def test_old_figures_are_not_shown_as_if_all_were_well():
     assert (late.state, late.reason) == ("degraded", InOrder("engine", "200 s"))
 
 
-def test_only_an_older_daemons_state_is_read_from_its_words():
+def test_a_units_state_is_not_read_from_its_words():
     def shown(**fields):
         console = Console()
         with console.capture() as captured:
@@ -167,7 +167,6 @@ def test_only_an_older_daemons_state_is_read_from_its_words():
 
     assert "standby" in shown(state="stopped", reason="other words", suspended=True)
     assert "stopped" in shown(state="stopped", reason="standby: b is the master", suspended=False)
-    assert "stopped" not in shown(state="stopped", reason="standby: b is the master")
     assert "no further try" not in shown(state="failed", reason="other words", advised=True)
     assert "no further try" in shown(state="failed", reason="other words")
 

@@ -5,6 +5,7 @@ import pytest
 from hypothesis import given
 
 from kvtierd.base.events import Event
+from kvtierd.base.problems import Problem
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.export.status import (
     CHART_POINTS,
@@ -52,11 +53,11 @@ def test_it_is_bounded():
     event = full().events[0]
     state = full(
         events=tuple(dataclasses.replace(event, id=n, message="x" * 100_000) for n in range(500)),
-        problems=tuple("y" * 10_000 for _ in range(500)),
+        problems=tuple(Problem("a.b", f"{n}" + "y" * 10_000) for n in range(500)),
     )
     body = status_json(state, ChartSamples())
     assert len(told(state)["events"]) == MAX_EVENTS
-    assert len(body) < 200_000
+    assert len(body) < 300_000
 
 
 def test_of_too_many_nodes_and_workers_those_in_trouble_are_kept():
@@ -73,7 +74,7 @@ def test_of_too_many_nodes_and_workers_those_in_trouble_are_kept():
 
 
 def test_text_that_is_no_unicode_does_not_break_it():
-    assert told(full(problems=("\ud800",)))["problems"] == [r"\ud800"]
+    assert told(full(problems=(Problem("a.b", "\ud800"),)))["problems"] == [r"\ud800"]
 
 
 def at(seconds, rate=0.5):
@@ -110,8 +111,20 @@ def test_whatever_others_wrote_is_text_on_the_page():
     def check(text):
         units = (unit("e0", reason=text),)
         events = (Event(1, 0.0, "info", "unit.ready", "kvtier-engine-e0", text),)
-        told = json.loads(status_json(full(problems=(text,), units=units, events=events), ChartSamples()))
-        for shown in (told["problems"][0], told["units"][0]["reason"], told["events"][0]["message"]):
+        told = json.loads(
+            status_json(
+                full(problems=(Problem("a.b", text, subject=text),), units=units, events=events),
+                ChartSamples(),
+            )
+        )
+        record = told["problem_records"][0]
+        for shown in (
+            told["problems"][0],
+            record["text"],
+            record["subject"],
+            told["units"][0]["reason"],
+            told["events"][0]["message"],
+        ):
             assert "\n" not in shown
             assert_fit_for_people(shown, text[:40])
 

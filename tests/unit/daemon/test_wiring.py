@@ -74,10 +74,10 @@ async def test_a_node_joins_once_when_it_has_a_plan(tmp_path, started, monkeypat
     daemon.node.set_plan(PLAN)
     await daemon.parts.join_cluster()
     await daemon.parts.join_cluster()
-    assert (started, list(membership.network.links), membership.pending_change_note) == (
+    assert (started, list(membership.network.links), membership.pending_change) == (
         ["a"],
         ["b", "c"],
-        "",
+        None,
     )
     assert membership.network.facts().node == "a"
     with raises_code(ActionError, "act.not-yet"):
@@ -90,7 +90,7 @@ async def test_no_client_of_the_pool_starts_outside_the_cluster(tmp_path, starte
     await daemon.parts.join_cluster()
     assert (started, daemon.parts.mastership.may_run_meta) == ([], False)
     assert "joined its cluster" in daemon.parts.mastership.why_not_start_client()
-    assert "this node (x) is not among the peers" in daemon.parts.table.problems()[0]
+    assert "this node (x) is not among the peers" in daemon.parts.table.problems()[0].text
 
 
 async def test_the_facts_for_peers_include_the_memory_once_the_policy_runs(tmp_path):

@@ -283,7 +283,7 @@ async def test_a_new_node_name_waits_for_the_next_daemon(host):
 async def test_relay_processes_need_no_restart_of_the_daemon(host):
     host.edit(cluster={"relay_processes": 3})
     await host.applier.reload(True)
-    assert (host.restarts(), host.node.membership.pending_change_note) == ([ENDPOINT_ID], "")
+    assert (host.restarts(), host.node.membership.pending_change) == ([ENDPOINT_ID], None)
 
 
 async def test_what_the_next_daemons_plan_would_refuse_is_refused_now(host):

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[3]
-GENERATED = {"settings", "kvtierctl", "checks", "metrics", "plugin-api"}
+GENERATED = {"settings", "kvtierctl", "checks", "metrics", "problems", "plugin-api"}
 PAGES = {page.stem: page.read_text() for page in ROOT.glob("docs/*.md") if not page.match("*.zh-CN.md")}
 FOR_LOOK_UP = GENERATED | {"architecture", "benchmarks", "plugins", "stored-files"}
 VERSIONS = dict(

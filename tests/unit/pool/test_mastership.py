@@ -272,7 +272,7 @@ def test_other_cluster_settings_wait_for_a_restart_and_say_so(tmp_path: Path) ->
     assert cluster.node.membership.problems() == []
     peers = (*PEERS[:2], {"name": "d", "address": "10.0.0.9"})
     set_settings(cluster.node, cluster={"mode": "lease", "peers": peers})
-    assert "kvtierctl voters accept" in cluster.node.membership.problems()[0]
+    assert "kvtierctl voters accept" in cluster.node.membership.problems()[0].hint
 
 
 class LedClients:

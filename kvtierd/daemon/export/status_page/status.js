@@ -101,16 +101,18 @@ function clusterNotes(s) {
   const c = s.cluster_status;
   if (!c) return [];
   const stopped = c.nodes.filter(n => n.stopped).map(n => n.name);
-  return [...c.notes, otherNodes(s, "other nodes have unapplied settings or restarts to finish", c.nodes_with_notes),
+  return [...c.notes, otherNodes(s, "other nodes are paused, or have a change to finish", c.nodes_with_notes),
     otherNodes(s, "stopped on purpose", stopped)].filter(Boolean);
 }
+function faultOf(p) { return p.cluster_wide ? [p.code, p.unit, p.subject].join() : p.text; }
 function showProblems(s) {
   const c = s.cluster_status;
   // The only problem of such a node says that it was stopped.
   const takenOut = (c?.nodes || []).filter(n => n.stopped && n.state === "no-answer").map(n => n.name);
   const others = (c?.nodes || []).filter(n => n.name !== s.node && !takenOut.includes(n.name));
   // The cause may lie on another node, so its worst problem comes here too, unless this node has the same.
-  const causes = others.filter(n => n.problems.length && !s.problems.includes(n.problems[0])).slice(0, 3).map(n => `${n.name}: ${n.problems[0]}`);
+  const here = s.problem_records.map(faultOf);
+  const causes = others.filter(n => n.problem_records.length && !here.includes(faultOf(n.problem_records[0]))).slice(0, 3).map(n => `${n.name}: ${n.problems[0]}`);
   const elsewhere = otherNodes(s, "other nodes need attention", (c?.nodes_with_problems || []).filter(name => !takenOut.includes(name)));
   const problems = [...s.problems, ...causes, gatewayProblem(s.gateway, s.routing), elsewhere].filter(Boolean);
   fill("problems", problems.map(text => el("li", text)));
