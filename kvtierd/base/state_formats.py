@@ -6,6 +6,7 @@ readers can do without needs neither.
 
 from __future__ import annotations
 
+from kvtierd.base.migrations import migrate_plan, migrate_unit
 from kvtierd.base.state_file import StateFormat
 
 # In [paths] state
@@ -13,7 +14,7 @@ PLAN = StateFormat(
     "plan.json",
     holds="the plan in force",
     when_lost="units that run go on as they are until there is a new plan",
-    numbered=False,
+    migrations=(migrate_plan,),
 )
 APPLIED_SETTINGS = StateFormat(
     "applied-settings.json",
@@ -161,6 +162,7 @@ STARTED_SPEC = StateFormat(
     "started-*.json",
     holds="the specification that a unit was started with",
     when_lost="the unit is probed and stopped as the plan in force says",
+    migrations=(migrate_unit,),
 )
 GATEWAY_ACCESS = StateFormat(
     "gateway-access.json",

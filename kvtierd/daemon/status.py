@@ -17,7 +17,6 @@ from kvtierd.daemon.unit_problems import partial_stop_problems, unit_problems
 from kvtierd.engines.identity import IdentityController
 from kvtierd.engines.multi_host import MultiHostEngines
 from kvtierd.gateway.membership import GatewayMembership
-from kvtierd.node.compat import has_older_peers
 from kvtierd.node.gateway_keys import GatewayKeys
 from kvtierd.node.settings_watch import SettingsWatch
 from kvtierd.node.state import Node
@@ -250,7 +249,7 @@ def pool_notes(node: Node, pool: PoolLink) -> list[str]:
     if (plan := node.plan) is None:
         return []
     return [
-        *pending_notes(plan.pool, older_peers=has_older_peers(node)),
+        *pending_notes(plan.pool),
         *upgrade_notes(plan, node.supervisor.running_digests()),
         *pool.notes(),
     ]

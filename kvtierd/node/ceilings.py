@@ -12,7 +12,6 @@ from kvtierd.mmc_conf.parse import parse_conf
 from kvtierd.mmc_conf.render import WORLD_SIZE
 from kvtierd.mmc_conf.rules import CEILING_OF, DRAM_SIZE
 from kvtierd.mmc_conf.sizes import parse_mmc_size
-from kvtierd.node.compat import is_pool_node_before_0_3
 from kvtierd.node.state import Node
 from kvtierd.plan.model import Ceilings
 from kvtierd.plan.units import META_ID
@@ -30,7 +29,7 @@ class LocalPool:
 def agreed_ceilings(local: LocalPool, peers: Mapping[str, NodeFacts], expected: Set[str]) -> Ceilings | None:
     """Returns the ceilings that this node must plan with, or ``None`` if it is known that nothing of the pool runs.
 
-    Members here decide first, then peers with members or before 0.3, then a running MetaService. Failing those, the
+    Members here decide first, then peers with members, then a running MetaService. Failing those, the
     local ceilings hold until all expected peers have been heard.
 
     Args:
@@ -45,10 +44,9 @@ def agreed_ceilings(local: LocalPool, peers: Mapping[str, NodeFacts], expected: 
         key=lambda facts: (facts.role != "master", facts.node),
     )
     with_members = [facts for facts in planned if facts.members_run]
-    of_older_releases = list(filter(is_pool_node_before_0_3, planned))
     with_meta = [] if local.meta_runs else [facts for facts in planned if facts.meta_runs]
     # The order is the precedence. Within each list the master comes first, then the nodes by name.
-    if binding := [*with_members, *of_older_releases, *with_meta]:
+    if binding := [*with_members, *with_meta]:
         return Ceilings(world_size=binding[0].world_size, rank_bytes=binding[0].max_rank_bytes)
     # A MetaService keeps the world size of its first rank.
     if local.meta_runs:

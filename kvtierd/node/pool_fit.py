@@ -15,7 +15,6 @@ from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import KvtierError
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.ceilings import local_pool, running_ceilings
-from kvtierd.node.compat import has_older_peers
 from kvtierd.node.state import Node
 from kvtierd.plan.model import Ceilings, PoolPlan, UnitSpec
 from kvtierd.plan.pool.resize import describe_ceilings
@@ -96,14 +95,14 @@ class PoolFit:
     def why_ceilings_unknown(self) -> str | None:
         """Returns a reason for a member to wait while no node of the cluster runs a member or the MetaService.
 
-        Returns ``None`` otherwise, and also outside a cluster or with a pool peer before 0.3.
+        Returns ``None`` otherwise, and also outside a cluster.
         """
         node = self._node
         local = local_pool(node)
         peers = node.membership.peer_facts(math.inf).values()
         if not node.membership.is_clustered or local.members_run or local.meta_runs:
             return None
-        if any(f.members_run or f.meta_runs for f in peers) or has_older_peers(node):
+        if any(f.members_run or f.meta_runs for f in peers):
             return None
         return "waits to learn the pool's ceilings from the master"
 
@@ -134,12 +133,8 @@ class PoolFit:
 
 
 def _has_ceilings(pool: PoolPlan, ceilings: Ceilings | None) -> bool:
-    """Returns whether the pool is planned with these ceilings; for ``None``, with the ceilings of its settings.
-
-    A ``rank_bytes`` of 0 stands for the size of one provider.
-    """
+    """Returns whether the pool is planned with these ceilings; for ``None``, with the ceilings of its settings."""
     if ceilings is None:
         return pool.next_ceilings is None
-    # It is 0 for a node before 0.3, whose limit is the size of one provider.
     rank_bytes = ceilings.rank_bytes or pool.dram_bytes_per_provider
     return pool.ceilings == Ceilings(world_size=ceilings.world_size, rank_bytes=rank_bytes)

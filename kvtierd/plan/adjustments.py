@@ -117,15 +117,6 @@ def eviction_thresholds(pool: PoolSettings, ssd: SsdPlan | None, adjusted: Adjus
     return adjusted.thresholds or (pool.evict_high, pool.evict_low)
 
 
-def die_of_added_holder(pool: PoolPlan, holder: AddedHolder) -> int:
-    """Returns the holder's die: the ``index``-th of the dies that the plan's own holders leave free."""
-    die = pool.providers + holder.index
-    for extra in pool.extra_holders:  # in ascending order
-        if extra.die <= die:
-            die += 1
-    return die
-
-
 def fit_added_holders(
     holders: Iterable[AddedHolder], pool: PoolPlan, devices: int | None, remarks: Remarks
 ) -> tuple[AddedHolder, ...]:
@@ -145,7 +136,7 @@ def fit_added_holders(
         )
         if pool.placement != "standalone":
             why = "the engines hold the pool here"
-        elif devices is not None and die_of_added_holder(pool, holder) >= devices:
+        elif devices is not None and pool.providers + holder.index >= devices:
             why = f"it needs a die of its own, and this node has {devices}"
         elif fitting_bytes == 0:
             why = f"{format_size(holder.dram_bytes)} is less than one alignment unit"
@@ -202,6 +193,6 @@ def max_growth_bytes(pool: PoolPlan, *, devices: int | None, added: int, spare_b
         spare_bytes: What the host can give.
     """
     if pool.placement == "standalone":
-        has_die = devices is None or pool.providers + len(pool.extra_holders) + added < devices
+        has_die = devices is None or pool.providers + added < devices
         spare_bytes = min(spare_bytes, pool.dram_bytes_per_provider) if has_die else 0
     return align_down(max(0, spare_bytes), pool.alignment_bytes or 1)

@@ -402,11 +402,7 @@ class UnitSpec(Record):
     @property
     def served_name(self) -> str:
         """An engine's name in clients' requests; "" if that is not known."""
-        if self.setup:
-            return self.setup.model
-        # It was planned by kvtierd 0.3.0 or earlier.
-        call = self.talk.generation if self.talk else None
-        return str(call.body.get("model", "")) if call and call.body else ""
+        return self.setup.model if self.setup else ""
 
     @property
     def pool_guard(self) -> EnginePatch | None:
@@ -436,17 +432,10 @@ class HugepagePlan(Record):
     per_numa_node: dict[int, int] = Field(default_factory=dict)
 
 
-class ExtraHolder(Record):
-    """A holder with which release 0.2 has made a running pool larger; its unit is ``kvtier-pool-<die>``."""
-
-    die: int
-    dram_bytes: int
-
-
 class Ceilings(Record):
     """The limits that all ranks of a pool must share: MemCache's ``world_size`` and ``max.dram.size``.
 
-    ``rank_bytes`` is 0 for a node before 0.3, whose limit is always the size of one provider.
+    ``rank_bytes`` is 0 if the limit is the size of one provider, and the node that tells it has no provider.
     """
 
     world_size: int
@@ -466,7 +455,6 @@ class PoolPlan(Record):
     alignment_bytes: int = 0
     world_size: int = 0
     added_bytes: int = 0  # what the policy added to holders or engines; not part of the capacity
-    extra_holders: tuple[ExtraHolder, ...] = ()  # beside the providers; part of the capacity
     pending_bytes: int = 0  # the capacity that the settings give, while a change of size waits
     # It waits for a full restart.
     pending_restart: bool = Field(default=False, exclude_if=lambda value: not value)
@@ -660,31 +648,6 @@ class GatewayPlan(Record):
     workers_call: HttpCall | None = None
 
 
-# What as_json_values hides from old clients, in the form of pydantic's exclude. They refuse unknown fields, so a new
-# field must be listed here or be absent with their settings, which is what exclude_if is for.
-_NEW_FIELDS: Final[dict[str, Any]] = {
-    "made_by": True,
-    "hidden_values": True,
-    "fabric_memory_bytes": True,
-    "tolerated_failures": True,
-    "pool": {"pending_restart", "max_rank_bytes", "next_ceilings", "shares"},
-    "gateway": {"models": True, "workers": {"__all__": {"served_name", "handover", "rank_ports"}}},
-    "units": {
-        "__all__": {
-            "earlier_digest": True,
-            "kv_keys": True,
-            "setup": True,
-            "on_failed_load": True,
-            "pool_support": True,
-            "patches": True,
-            "hazards": True,
-            "hidden_values": True,
-            "talk": {"names_from_file", "rank_urls"},
-        }
-    },
-}
-
-
 class NodePlan(Record):
     """The desired state of one node, with notes and refusals for the operator."""
 
@@ -735,16 +698,9 @@ class NodePlan(Record):
         """Returns the specification with this id, or ``None``."""
         return next((u for u in self.units if u.id == unit_id), None)
 
-    def as_json_values(self, *, for_old_clients: bool = False) -> dict[str, Any]:
-        """Returns the plan as JSON values, without unused fields, since release 0.1.0 refuses unknown ones.
-
-        Secrets are not masked, and failover plans are left out. ``for_old_clients`` also leaves out ``_NEW_FIELDS``,
-        which even a node with settings of that release has.
-        """
-        unused = {name for name in ("extra_holders", "pending_bytes") if not getattr(self.pool, name)}
-        if not for_old_clients:
-            return self.model_dump(mode="json", exclude={"pool": unused})
-        return self.model_dump(mode="json", exclude=_NEW_FIELDS | {"pool": unused | _NEW_FIELDS["pool"]})
+    def as_json_values(self) -> dict[str, Any]:
+        """Returns the plan as JSON values. Secrets are not masked, and failover plans are left out."""
+        return self.model_dump(mode="json")
 
     def shown(self) -> Self:
         """Returns a copy that may leave the host: ``hidden_values`` and whatever looks like a secret are masked.

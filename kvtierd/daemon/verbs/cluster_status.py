@@ -126,8 +126,6 @@ class ClusterStatusVerbs:
             if view is None or view.pid is None:
                 continue
             setup = node.supervisor.running_spec(planned).setup
-            if setup is None and not view.stale:
-                setup = planned.setup  # an earlier release has started it, from the same settings
             if setup is None:
                 continue
             contents = self._contents_of_run(view)

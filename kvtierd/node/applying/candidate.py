@@ -12,7 +12,6 @@ from kvtierd import __version__
 from kvtierd.base.state_file import StateFile
 from kvtierd.node.applying.running import running_digests_for, running_pool
 from kvtierd.node.ceilings import running_ceilings
-from kvtierd.node.compat import has_recorded_settings
 from kvtierd.node.gateway_keys import GatewayChange
 from kvtierd.node.host_setup import (
     is_stored_plan_newer,
@@ -135,9 +134,7 @@ class CandidatePlanner:
             return True
         # The files were saved since, but perhaps with the same values, as after a new comment or a chmod.
         recorded = node.applied.in_force
-        if recorded is None or not has_recorded_settings(node.plan):
-            return False
-        return not diff_setting_values(recorded.values, snapshot.values)
+        return recorded is not None and not diff_setting_values(recorded.values, snapshot.values)
 
     def _accept_earlier_forms(self, plan: NodePlan, *, same_settings: bool) -> NodePlan:
         """Returns ``plan``, marked so that the running units that differ from it only by an upgrade keep running."""

@@ -8,7 +8,6 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.wording import state_sentence
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.node.compat import has_older_peers
 from kvtierd.node.preview.key_cost import describe_key_change
 from kvtierd.node.preview.request_cost import (
     describe_absent_replicas,
@@ -72,7 +71,7 @@ def describe_change(
     differences = node.applied.differences(revision, actual_digests)
     renamed = renamed_engines(node.applied.served_names(actual_digests), revision.served_names)
     together = node.incompatible_members(plan) if settings.has_pool else []
-    notes = pending_notes(plan.pool, older_peers=has_older_peers(node))
+    notes = pending_notes(plan.pool)
     notes += [note.message for note in plan.notes]
     notes += plan.ssd.problems() if plan.ssd else ()
     return pb.ReloadReply(

@@ -135,7 +135,7 @@ def claim_link_ports(
         )
         return
     # Ranks are given out from 0, so the first ports are certain to be used; the others only as the pool grows.
-    certain = links[: pool.providers + len(pool.extra_holders) + pool.clients]
+    certain = links[: pool.providers + pool.clients]
     taken = [port for port in links if port not in certain and not ports.is_free(port)]
     for port in links:
         if port not in taken:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvtierd.mmc_conf.sizes import MAX_SIZE_BYTES, alignment_bytes
-from kvtierd.plan.adjustments import Adjustments, die_of_added_holder
+from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.hardware import needs_hugepages, series_defaults
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.memcache.limits import can_use_driver_memory, maps_only_hugepages
@@ -147,25 +147,20 @@ class PlannedHolder(NamedTuple):
 
 
 def pool_holders(pool: PoolPlan, adjustments: Adjustments, ssd: SsdPlan | None = None) -> list[PlannedHolder]:
-    """Returns this node's holders: configured ones, extra ones that still run, and those that the policy added.
+    """Returns this node's holders: the configured ones, and those that the policy added.
 
     The list is empty if the engines hold the pool.
     """
     if pool.placement != "standalone":
         return []
-    full_bytes = pool.dram_bytes_per_provider
-    bytes_by_die = dict.fromkeys(range(pool.providers), full_bytes)
-    for extra in pool.extra_holders:
-        bytes_by_die[extra.die] = extra.dram_bytes
     holders = []
-    for die, dram_bytes in bytes_by_die.items():
+    for die in range(pool.providers):
         has_disks = ssd is not None and ssd.owned_by(pool_id(die))
-        needs_own_file = dram_bytes != full_bytes or has_disks
-        file = f"mmc-local-pool-{die}.conf" if needs_own_file else "mmc-local-pool.conf"
-        holders.append(PlannedHolder(str(die), die, dram_bytes, file))
+        file = f"mmc-local-pool-{die}.conf" if has_disks else "mmc-local-pool.conf"
+        holders.append(PlannedHolder(str(die), die, pool.dram_bytes_per_provider, file))
     for added in adjustments.holders:
         file = f"mmc-local-{added.name}.conf"
-        holders.append(PlannedHolder(added.name, die_of_added_holder(pool, added), added.dram_bytes, file))
+        holders.append(PlannedHolder(added.name, pool.providers + added.index, added.dram_bytes, file))
     return holders
 
 

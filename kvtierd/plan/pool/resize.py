@@ -6,7 +6,7 @@ Below them each provider may have any size: ``apply`` changes it by a rolling re
 
 from __future__ import annotations
 
-from kvtierd.plan.model import Ceilings, ExtraHolder, PoolPlan
+from kvtierd.plan.model import Ceilings, PoolPlan
 from kvtierd.quantities import align_down, format_size
 
 FULL_RESTART = "a full restart (kvtierctl stop --all on every node, then kvtierctl start --all)"
@@ -62,14 +62,10 @@ def _with_feasible_sizes(
     """Returns the pool with the provider sizes that are possible now: running, wanted, or cut to the ceiling."""
     fits = wanted.dram_bytes_per_provider <= ceiling_bytes
     if running is not None and _has_same_providers(running, wanted):
-        with_running_sizes = running.model_copy(
-            update={"budget_bytes": wanted.budget_bytes, "clients": wanted.clients}
-        )
-        same_size = running.dram_bytes_per_provider == wanted.dram_bytes_per_provider
-        if not resize and (running.extra_holders or not same_size):
-            return with_running_sizes
-        if not fits and running.providers == wanted.providers:
-            return _with_extra_holders_that_fit(with_running_sizes, wanted.capacity_bytes)
+        is_reloaded_size = not resize and running.dram_bytes_per_provider != wanted.dram_bytes_per_provider
+        exceeds_ceiling = not fits and running.providers == wanted.providers
+        if is_reloaded_size or exceeds_ceiling:
+            return running.model_copy(update={"budget_bytes": wanted.budget_bytes, "clients": wanted.clients})
     if fits:
         return wanted
     size_bytes = align_down(ceiling_bytes, wanted.alignment_bytes or 1)
@@ -87,24 +83,8 @@ def _has_same_providers(running: PoolPlan, wanted: PoolPlan) -> bool:
     return same_kind and (wanted.placement == "standalone" or running.providers == wanted.providers)
 
 
-def _with_extra_holders_that_fit(pool: PoolPlan, budget_bytes: int) -> PoolPlan:
-    """Returns the pool without the first extra holder that exceeds the budget, and without all later ones."""
-    capacity_bytes = pool.providers * pool.dram_bytes_per_provider
-    fitting_holders: list[ExtraHolder] = []
-    for holder in pool.extra_holders:
-        if capacity_bytes + holder.dram_bytes > budget_bytes:
-            break
-        fitting_holders.append(holder)
-        capacity_bytes += holder.dram_bytes
-    return pool.model_copy(update={"extra_holders": tuple(fitting_holders), "capacity_bytes": capacity_bytes})
-
-
-def pending_notes(pool: PoolPlan, *, older_peers: bool = False) -> list[str]:
-    """Describes what of the settings is not in force yet, and what brings it.
-
-    ``older_peers`` leaves out the note on new ceilings: a member before 0.3 would bring the old ones back after a
-    restart.
-    """
+def pending_notes(pool: PoolPlan) -> list[str]:
+    """Describes what of the settings is not in force yet, and what brings it."""
     notes = []
     if pool.pending_bytes:
         change = "changes its holders"
@@ -113,7 +93,7 @@ def pending_notes(pool: PoolPlan, *, older_peers: bool = False) -> list[str]:
             change = f"makes it {direction} ({format_size(pool.pending_bytes)})"
         how = FULL_RESTART if pool.pending_restart else "kvtierctl apply"
         notes.append(f"the pool in force has {format_size(pool.capacity_bytes)}; {how} {change}")
-    if pool.next_ceilings is not None and not older_peers:
+    if pool.next_ceilings is not None:
         how = "that restart" if pool.pending_restart else FULL_RESTART
         notes.append(
             f"the running pool takes {describe_ceilings(pool.ceilings)}; after {how} it takes"

@@ -98,13 +98,12 @@ def test_a_sealed_file_of_a_newer_kvtierd_is_refused(tmp_path):
 
 def test_the_page_lists_every_stored_file_with_its_version():
     assert [kind.name for kind in FORMATS if f"`{kind.name}`" not in PAGE] == []
-    assert {str(kind.version) for kind in FORMATS} == set(
-        re.findall(r"every format is at version (\d+)", PAGE)
-    )
+    changed = {kind.name: str(kind.version) for kind in FORMATS if kind.version > 1}
+    assert dict(re.findall(r"^\| `(\S+)` \| (\d+) \|", PAGE, re.MULTILINE)) == changed
 
 
 def test_the_page_tells_the_same_consequences_as_the_events():
-    rows = dict(re.findall(r"^\| `([^`]+\.json)` \| (.*) \|$", PAGE, re.MULTILINE))
+    rows = dict(re.findall(r"^\| `([^`]+\.json)` \| (\D.*) \|$", PAGE, re.MULTILINE))
     told = {kind.name: f"{kind.holds} | {kind.when_lost}" for kind in FORMATS}
     assert rows.items() <= told.items()
     assert {kind.name for kind in FORMATS if kind.sealed} <= rows.keys()

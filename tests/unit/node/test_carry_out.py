@@ -59,7 +59,7 @@ def test_the_plan_in_force_survives_and_a_damaged_one_is_none(settings):
     said = []
     assert host_setup.load_stored_plan(settings, said.append) == plan
     file = Path(settings.paths.state) / "plan.json"
-    later = json.loads(file.read_text()) | {"of_a_later_release": 1, "version": 2}
+    later = json.loads(file.read_text()) | {"of_a_later_release": 1, "version": 3}
     later["units"][0]["of_a_later_release"] = 1
     file.write_text(json.dumps(later))
     assert host_setup.load_stored_plan(settings, said.append) == plan

@@ -7,7 +7,6 @@ from kvtierd.node.ceilings import LocalPool, agreed_ceilings
 from kvtierd.plan.model import Ceilings
 
 OWN, THEIRS = Ceilings(world_size=256, rank_bytes=1 << 40), Ceilings(world_size=64, rank_bytes=1 << 30)
-RELEASED = NodeFacts("old", world_size=32)
 WITNESS = NodeFacts("w")
 
 
@@ -18,13 +17,12 @@ def peer(**runs):
 @pytest.mark.parametrize(
     ("own", "peers", "agreed"),
     [
-        ({"members_run": True}, [peer(members_run=True), RELEASED], OWN),
+        ({"members_run": True}, [peer(members_run=True)], OWN),
         ({"meta_runs": True}, [peer(members_run=True)], THEIRS),
         ({"meta_runs": True}, [peer(meta_runs=True)], OWN),
         ({"meta_runs": True}, [peer()], OWN),
         ({}, [peer(meta_runs=True)], THEIRS),
-        ({}, [peer(meta_runs=True), RELEASED], Ceilings(world_size=32)),
-        ({}, [peer(members_run=True), RELEASED], THEIRS),
+        ({}, [peer(members_run=True)], THEIRS),
         ({}, [peer(), WITNESS], None),
         ({}, [WITNESS], OWN),  # b is not heard of, and its units may run
     ],
@@ -37,4 +35,3 @@ def test_other_ceilings_are_a_problem_only_once_both_nodes_use_them():
     mine = NodeFacts("a", world_size=256, max_rank_bytes=1 << 40, members_run=True)
     assert describe_mismatches(mine, peer()) == ()
     assert len(describe_mismatches(mine, peer(members_run=True))) == 2
-    assert len(describe_mismatches(mine, RELEASED)) == 1

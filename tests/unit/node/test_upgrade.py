@@ -61,8 +61,10 @@ async def test_a_unit_that_was_stale_before_the_upgrade_stays_so(node):
 def save_before_upgrade(node, made_by, text):
     """Saves the settings file after the earlier release has stored its plan."""
     node.plan = node.plan.model_copy(update={"made_by": made_by})
+    save_plan(node.settings, node.plan)
     node.settings_file.write_text(text)
-    node.settings = node_from_file(node.settings_file).settings
+    upgraded = node_from_file(node.settings_file)
+    node.settings, node.applied = upgraded.settings, upgraded.applied
     os.utime(node.state_dir / "plan.json", (1, 1))
 
 

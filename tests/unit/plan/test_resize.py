@@ -4,8 +4,7 @@ import pytest
 
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS
 from kvtierd.plan.changes.compare import compare_plans
-from kvtierd.plan.model import Ceilings, ExtraHolder
-from kvtierd.plan.pool.memory import pool_holders
+from kvtierd.plan.model import Ceilings
 from kvtierd.plan.pool.resize import pending_notes
 from tests.support.plan_lab import GIB, configured, engine, host, plan
 
@@ -97,11 +96,6 @@ def test_a_smaller_size_fits_under_an_old_ceiling():
     assert not after.pool.pending_bytes
 
 
-def test_beside_a_node_of_an_earlier_release_no_restart_is_promised_to_help():
-    assert pending_notes(released(16).pool, older_peers=True) == []
-    assert released(16).pool.next_ceilings == sized(16).pool.ceilings
-
-
 @pytest.mark.parametrize(("first", "rank_gib"), [(None, 16), (Ceilings(world_size=16), 8)])
 def test_with_an_engine_fewer_the_other_can_still_join(first, rank_gib):
     engines = [engine(name=name, devices=[n], port=8100 + n) for n, name in enumerate("ab")]
@@ -121,25 +115,6 @@ def test_a_host_that_joins_an_old_pool_gives_what_fits():
 
 def test_more_ranks_than_the_running_pool_takes_are_refused():
     assert "pool.world-size" in {r.code for r in sized(16, ceilings=Ceilings(world_size=1)).refusals}
-
-
-@pytest.mark.parametrize("meta", [{}, {"endpoint": "direct"}])
-def test_extra_holders_of_an_earlier_release_stay(meta):
-    extra = (ExtraHolder(die=1, dram_bytes=16 * GIB), ExtraHolder(die=2, dram_bytes=8 * GIB))
-    pool = released(16, meta=meta).pool.model_copy(
-        update={
-            "extra_holders": extra,
-            "capacity_bytes": 40 * GIB,
-            "budget_bytes": 40 * GIB,
-            "max_rank_bytes": 0,
-        }
-    )
-    grown = sized(40, meta=meta, before=sized(16).model_copy(update={"pool": pool}))
-    assert [h.dram_bytes // GIB for h in pool_holders(grown.pool, NO_ADJUSTMENTS)] == [16, 16, 8]
-    assert sized(40, grown, meta=meta, resize=True) == grown
-    if not meta:
-        back = cost(grown, sized(32, grown, resize=True))
-        assert (back.removed_units, back.stale_units) == (["kvtier-pool-2"], [])
 
 
 def test_without_an_endpoint_apply_rebuilds_the_pool_as_before():

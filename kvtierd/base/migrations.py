@@ -1,0 +1,72 @@
+"""Converts what earlier releases have stored to today's shape, so that no other code sees an old one. Pure.
+
+All releases up to 0.6.0 wrote version 1, and after a downgrade 0.6.0 writes today's shape as version 1 again. So each
+migration leaves content of today's shape as it is.
+
+Keep the imports light: the shim of a unit imports this.
+"""
+
+from __future__ import annotations
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from kvtierd.base.state_file import Content
+
+
+def migrate_plan(plan: Content) -> Content:
+    """Converts ``plan.json`` to version 2."""
+    units = [migrate_unit(unit) for unit in plan.get("units", ())]
+    return plan | {"units": units, "pool": _without_extra_holders(plan.get("pool", {}))}
+
+
+def migrate_unit(unit: Content) -> Content:
+    """Converts a unit's specification to version 2: up to 0.3.0, only its request for a token had an engine's name."""
+    generation = (unit.get("talk") or {}).get("generation") or {}
+    served_name = (generation.get("body") or {}).get("model")
+    if unit.get("setup") or not served_name:
+        return unit
+    return unit | {"setup": {"model": str(served_name)}}
+
+
+def _without_extra_holders(pool: Content) -> Content:
+    """Counts the holders that 0.2.0 added to a running pool as a change of size that waits for a full restart."""
+    pool = dict(pool)
+    extra_bytes = sum(holder["dram_bytes"] for holder in pool.pop("extra_holders", ()))
+    if not extra_bytes:
+        return pool
+    return pool | {
+        "capacity_bytes": pool["capacity_bytes"] - extra_bytes,
+        "pending_bytes": pool.get("pending_bytes") or pool["capacity_bytes"],
+        "pending_restart": True,
+    }
+
+
+def complete_started_unit(started: Content, planned: Content) -> Content:
+    """Adds what releases up to 0.3.0 did not record at a start, from the plan's unit for the same settings."""
+    completed = dict(started)
+    if _has_whole_setup(planned) and not _has_whole_setup(started):
+        completed["setup"] = planned["setup"]
+    # The plan describes the engine that is installed now, so only its bad news is taken for the one that runs.
+    lacks_guard = _has_pool_guard(planned) and not _has_pool_guard(started)
+    may_ignore = lacks_guard or planned.get("on_failed_load") == "ignores"
+    if may_ignore and started.get("on_failed_load", "unknown") == "unknown":
+        completed["on_failed_load"] = "ignores"
+    return completed
+
+
+def _has_whole_setup(unit: Content) -> bool:
+    """Returns whether the unit's ``setup`` has more than the name that ``migrate_unit`` gives it."""
+    return bool((unit.get("setup") or {}).get("options"))
+
+
+def _has_pool_guard(unit: Content) -> bool:
+    return any(patch.get("guards_pool") for patch in unit.get("patches", ()))
+
+
+def drop_outdated_settings(applied: Content, made_by: str) -> Content:
+    """Returns ``applied-settings.json`` without the settings in force, if the plan's release did not record them.
+
+    Those up to 0.3.0 did not, so the file is left over from before a downgrade. Up to 0.2.0, ``made_by`` is empty.
+    """
+    is_outdated = not made_by or made_by.startswith("kvtierd 0.3.")
+    return applied | {"in_force": None} if is_outdated else applied

@@ -1,0 +1,132 @@
+"""The migrations of plans and of what units were started with, on the files of every release."""
+
+import json
+
+import pytest
+
+from kvtierd.base.migrations import migrate_plan, migrate_unit
+from kvtierd.base.state_formats import PLAN
+from kvtierd.node.host_setup import load_stored_plan, save_plan
+from kvtierd.node.stores.applied_settings import AppliedSettings
+from kvtierd.node.stores.plan import migrate_with_plan, restore_plan
+from kvtierd.plan.model import UnitSpec
+from kvtierd.settings import load_settings
+from kvtierd.units.reconcile.started_specs import StartedSpecs
+from tests.compat.stored_sample import open_sample
+
+ENGINE = "kvtier-engine-ref"
+SAMPLES = {
+    "0.1.0": "d7d3cdf",
+    "0.2.0": "cd3b8ac",
+    "0.3.0": "8dcd927",
+    "0.4.0": "db51fff",
+    "0.5.0": "3d34c8b",
+    "0.6.0": "19439cf",
+}
+WITH_SETUP = ["0.4.0", "0.5.0", "0.6.0"]
+GUARD = {"name": "guard", "marker_name": "guard.json", "harm": "wrong answers", "guards_pool": True}
+in_every_release = pytest.mark.parametrize("release", SAMPLES)
+
+
+@pytest.fixture
+def node(release, tmp_path):
+    return open_sample(f"{SAMPLES[release]}/node", tmp_path)
+
+
+def read(path):
+    return json.loads(path.read_text())
+
+
+def started_engine(node):
+    return StartedSpecs(node / "run", pytest.fail).load(ENGINE)
+
+
+def change_planned_engine(node, **fields):
+    plan = read(node / "state/plan.json")
+    plan["units"] = [unit | fields if unit["id"] == ENGINE else unit for unit in plan["units"]]
+    (node / "state/plan.json").write_text(json.dumps(plan))
+
+
+@in_every_release
+def test_a_plan_names_its_engine_and_keeps_its_digests(node):
+    stored = read(node / "state/plan.json")
+    plan = load_stored_plan(load_settings(node / "kvtierd.toml"), pytest.fail)
+    assert {unit.id: unit.served_name for unit in plan.units if unit.setup} == {ENGINE: "refengine"}
+    assert [unit.digest for unit in plan.units] == [UnitSpec.from_stored(u).digest for u in stored["units"]]
+    assert plan.pool.capacity_bytes == stored["pool"]["capacity_bytes"]
+
+
+@in_every_release
+def test_a_plan_survives_a_downgrade_that_writes_it_back_as_version_1(node):
+    settings = load_settings(node / "kvtierd.toml")
+    plan = load_stored_plan(settings, pytest.fail)
+    save_plan(settings, plan)
+    written = read(node / "state/plan.json")
+    assert written.pop("version") == 2
+    assert migrate_plan(written) == written
+    assert restore_plan(PLAN.decode(json.dumps(written).encode())) == plan
+
+
+@pytest.mark.parametrize("release", list(SAMPLES)[1:])  # 0.1.0 has no such file
+def test_a_started_unit_names_its_engine_and_keeps_its_digest(node, release):
+    stored = read(node / f"run/started-{ENGINE}.json")
+    started = started_engine(node)
+    assert (started.served_name, started.digest) == ("refengine", UnitSpec.from_stored(stored).digest)
+    assert (migrate_unit(stored) == stored) == (release in WITH_SETUP)
+
+
+@pytest.mark.parametrize("release", ["0.2.0"])
+def test_extra_holders_become_a_size_that_waits_for_a_full_restart(node):
+    stored = read(node / "state/plan.json")
+    stored["pool"] |= {"capacity_bytes": 40, "extra_holders": [{"die": 1, "dram_bytes": 16}] * 2}
+    pool = restore_plan(migrate_plan(stored)).pool
+    assert (pool.capacity_bytes, pool.pending_bytes, pool.pending_restart) == (8, 40, True)
+
+
+@in_every_release
+def test_the_start_leaves_the_files_of_a_node_that_one_release_wrote(node):
+    before = {path: path.read_bytes() for path in node.rglob("*.json")}
+    migrate_with_plan(node / "state", node / "run")
+    assert {path: path.read_bytes() for path in node.rglob("*.json")} == before
+
+
+@pytest.mark.parametrize("release", ["0.2.0", "0.3.0"])
+@pytest.mark.parametrize(
+    ("planned", "role", "on_failed_load"),
+    [
+        ({"on_failed_load": "ignores"}, "decode", "ignores"),
+        ({"on_failed_load": "recomputes"}, "decode", "unknown"),
+        ({"on_failed_load": "recomputes", "patches": [GUARD]}, "decode", "ignores"),
+        ({"on_failed_load": "ignores", "cwd": "/stale"}, "both", "unknown"),
+    ],
+)
+def test_the_start_completes_a_started_unit_from_a_later_plan(node, planned, role, on_failed_load):
+    digest = started_engine(node).digest
+    setup = {"model": "refengine", "role": "decode", "options": {"plugin": "528f4bde454a"}}
+    change_planned_engine(node, setup=setup, **planned)
+    migrate_with_plan(node / "state", node / "run")
+    started = started_engine(node)
+    assert (started.setup.role, started.on_failed_load, started.digest) == (role, on_failed_load, digest)
+
+
+@pytest.mark.parametrize("release", WITH_SETUP)
+def test_the_start_keeps_what_a_unit_was_recorded_with(node):
+    before = started_engine(node)
+    change_planned_engine(node, setup={"model": "other", "options": {"a": "b"}}, on_failed_load="ignores")
+    migrate_with_plan(node / "state", node / "run")
+    assert started_engine(node) == before
+
+
+@in_every_release
+def test_recorded_settings_count_only_beside_the_plan_of_a_release_that_records_them(node, release):
+    open_sample("db51fff/node/state/applied-settings.json", node / "state")
+    migrate_with_plan(node / "state", node / "run")
+    assert (AppliedSettings(node / "state", pytest.fail).in_force is not None) == (release in WITH_SETUP)
+
+
+@pytest.mark.parametrize("release", ["0.3.0"])
+def test_the_start_leaves_a_damaged_file_to_its_reader(node):
+    file = node / f"run/started-{ENGINE}.json"
+    file.write_text('{"id": 1}')
+    migrate_with_plan(node / "state", node / "run")
+    assert file.read_text() == '{"id": 1}'
