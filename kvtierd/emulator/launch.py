@@ -13,8 +13,6 @@ MemCache's directories in /var/log    DIR/log/...
 /run/ascend-emulator-delays           DIR/delays: see ``delays``
 $TMPDIR, unless it is set             DIR/tmp: engines of different emulated hosts give their sockets one name
 ====================================  ==========================================================================
-
-Units of releases before 0.4 see the same places through a mount namespace, so old and new units form one pool.
 """
 
 from __future__ import annotations
@@ -128,20 +126,6 @@ def _parse_arguments(argv: Sequence[str]) -> tuple[Path, list[str]]:
     )
 
 
-def _ensure_redirect_library(ascend_home: Path) -> Path:
-    """Returns the library to preload, from this release's driver (built if needed) if ``ascend_home`` lacks it.
-
-    The loader would only warn of a missing library, and MemCache would use the host's paths.
-    """
-    library = ascend_home / REDIRECT_LIBRARY
-    if library.is_file():
-        return library
-    # A unit that a release before 0.4 has planned names that release's driver, which lacks the library.
-    from kvtierd.emulator.build import ensure_driver
-
-    return ensure_driver(ascend_home.parent).home / REDIRECT_LIBRARY
-
-
 def _with_redirection(env: Mapping[str, str], root: Path, library: Path) -> dict[str, str]:
     """Returns a copy of ``env`` with the variables that load ``library`` and tell it the paths, and TMPDIR if unset."""
     # TMPDIR is a link because the path of a socket may have only 107 bytes.
@@ -174,7 +158,15 @@ def launch(root: Path, argv: Sequence[str], env: Mapping[str, str]) -> NoReturn:
             code="emulator.driver",
         )
     prepare(root, Path(home))
-    env = _with_redirection(env, root, _ensure_redirect_library(Path(home)))
+    library = Path(home) / REDIRECT_LIBRARY
+    # The loader would only warn of a missing library, and MemCache would use the host's paths.
+    if not library.is_file():
+        raise EmulatorError(
+            f"the emulated driver lacks {library}",
+            hint=f"remove {home} and run kvtierctl apply, which builds the driver again",
+            code="emulator.driver",
+        )
+    env = _with_redirection(env, root, library)
     try:
         os.execvpe(argv[0], list(argv), env)  # noqa: S606 - becoming the command is the point
     except OSError as error:

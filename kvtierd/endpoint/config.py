@@ -132,7 +132,7 @@ def parse_config(value: object) -> EndpointConfig:
     """
     if not isinstance(value, dict):
         raise config_error("the configuration is not a JSON object")
-    # Only endpoints up to 0.6.0 act on this key.
+    # The plan writes this key, which has no effect here.
     value = {key: item for key, item in value.items() if key != "purge_on_unclean"}
     fields = {field.name: field for field in dataclasses.fields(EndpointConfig)}
     for key in value:

@@ -268,10 +268,6 @@ class EndpointControl:
         """Tells the endpoint which client processes survive a failed load, so that their loads need not wait."""
         await self._call("set_recomputing", pids=pids)
 
-    async def drain_until_ended(self, pid: int) -> None:
-        """Drains an endpoint of 0.3.0 with one command. The drain lasts while ``pid`` runs, for 10 s at most."""
-        await self._call("drain", _wait_seconds=DRAIN_SECONDS, pid=pid)
-
     async def quarantine(self, *, on: bool) -> None:
         """Makes the pool unreadable when the loads under way have ended, or readable again."""
         await self._call("quarantine", _wait_seconds=DRAIN_SECONDS, on=on)

@@ -6,9 +6,6 @@ import dataclasses
 
 from kvtierd.errors import EndpointError
 
-# Follows a silent target in ``backend.last_error``. Running endpoints of earlier releases say the same.
-NO_HANDSHAKE = "does not answer a handshake"
-
 
 def config_error(message: str, *, hint: str = "") -> EndpointError:
     """Returns an error about the configuration, with the code ``endpoint.config``."""

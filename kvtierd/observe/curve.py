@@ -9,9 +9,8 @@ FACTORS: Final = (0.5, 1.0, 2.0, 4.0)  # of the pool's size, for the status line
 POINTS_PER_POOL: Final = 8
 REASONS: Final = {
     "little-traffic": "not enough traffic yet",
-    "partial": "a part of the traffic is not sampled: an older kvtierd or endpoint, a direct client, or overload",
+    "partial": "a part of the traffic is not sampled: a direct client, or overload",
     "direct": 'traffic is not sampled with endpoint = "direct"',
-    "old-endpoint": "the running endpoint is too old to sample; kvtierctl restart endpoint",
     "not-master": "see the master's status",
 }
 

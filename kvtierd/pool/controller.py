@@ -368,8 +368,6 @@ class PoolController:
         if self._endpoint is None:
             return False
         try:
-            if "gate" not in await self._endpoint.status():
-                return False  # it is from before 0.4.0
             await self._endpoint.forget_keys()
         except KvtierError as error:
             if not keys_can_return:

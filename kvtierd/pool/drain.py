@@ -1,8 +1,7 @@
 """Drains the pool before a planned action takes blocks away: lookups miss, and the loads of answered ones finish.
 
 The endpoints do the work. The master's sees the calls of all nodes, so it alone is enough, also for nodes that are out of
-reach or run an earlier release. When memory leaves, the others are asked too, because the master may change meanwhile, or
-its daemon may be down.
+reach. When memory leaves, the others are asked too, because the master may change meanwhile, or its daemon may be down.
 
 Each drain has a name, so that drains may overlap. Its leader renews it at every node while the action lasts, so it
 expires soon after that daemon has died.
@@ -14,7 +13,6 @@ import asyncio
 import contextlib
 import dataclasses
 import enum
-import os
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 
@@ -95,8 +93,7 @@ class PoolDrains:
     @contextlib.asynccontextmanager
     async def drain_at_master(self, action: str) -> AsyncIterator[bool]:
         """Keeps the pool drained during an action on this node's MetaService. Yields whether the drain worked."""
-        status = await self._fetch_endpoint_status()
-        if status is None or status.drains is None:
+        if await self._fetch_endpoint_status() is None:
             yield False
             return
         here = [self._node.name]
@@ -128,11 +125,10 @@ class PoolDrains:
         seconds = max(EXPIRY_SECONDS, RENEW_SECONDS + unattended_seconds + FORGET_SECONDS)
         membership = self._node.membership
         nodes = [self._node.name, *(membership.network.links if membership.is_clustered else ())]
-        view = self._node.view(spec.id)
         led = self._start_renewals(f"taking {spec.id} out of the pool", _new_drain(seconds, ranks), nodes)
         drained: list[str] = []
         try:
-            drained = await self._begin_and_wait(led.drain, nodes, view.pid if view else None)
+            drained = await self._begin_and_wait(led.drain, nodes)
             yield True
             if drained and spec.kind != "endpoint":
                 await self._wait_until_forgotten(led.drain)
@@ -187,18 +183,13 @@ class PoolDrains:
             except TimeoutError:
                 await self._request_step(DrainStep.BEGIN, led.drain, [node])
 
-    async def _begin_and_wait(
-        self, drain: PoolDrain, nodes: Collection[str], pid: int | None = None
-    ) -> list[str]:
+    async def _begin_and_wait(self, drain: PoolDrain, nodes: Collection[str]) -> list[str]:
         """Begins the drain at ``nodes``, waits for their loads, and returns the nodes that have drained.
 
         All begin first, so a node that is out of reach costs little time. A failure at the master adds a warning event.
-        ``pid`` is the local process that leaves, which only an endpoint without named drains needs.
         """
         problems = await self._request_step(DrainStep.BEGIN, drain, nodes)
-        problems |= await self._request_step(
-            DrainStep.WAIT, drain, [n for n in nodes if n not in problems], pid
-        )
+        problems |= await self._request_step(DrainStep.WAIT, drain, [n for n in nodes if n not in problems])
         if self._master in problems:
             self._node.events.add(
                 "warning",
@@ -274,19 +265,16 @@ class PoolDrains:
         return () if providers and plan is not None and plan.pool.is_provider(spec) else None
 
     async def _request_step(
-        self, step: DrainStep, drain: PoolDrain, nodes: Collection[str], pid: int | None = None
+        self, step: DrainStep, drain: PoolDrain, nodes: Collection[str]
     ) -> dict[str, str]:
-        """Asks ``nodes`` to take a step, all at once. Returns the problem of each node that failed, by name.
-
-        ``pid`` is the local process that leaves, and is not sent to peers.
-        """
+        """Asks ``nodes`` to take a step, all at once. Returns the problem of each node that failed, by name."""
         problems = {}
 
         async def request_at_node(name: str) -> None:
             """Has one node take the step, and records a failure in ``problems``."""
             try:
                 if name == self._node.name:
-                    await self.take_step(step, drain, pid)
+                    await self.take_step(step, drain)
                 else:
                     link = self._node.membership.network.link(name)
                     await link.drain_pool(step, drain, CALL_SECONDS + _STEP_SECONDS.get(step, 0.0))
@@ -298,26 +286,21 @@ class PoolDrains:
 
     # -- every node's part
 
-    async def take_step(self, step: str, drain: PoolDrain, pid: int | None = None) -> None:
+    async def take_step(self, step: str, drain: PoolDrain) -> None:
         """Takes one ``DrainStep`` here: begins or ends the endpoint's drain, or waits for loads or leaving ranks.
 
-        ``pid`` is the process that leaves, if it is on this node. Raises ``KvtierError`` if the endpoint is missing or
-        fails, or the step is unknown.
+        Raises ``KvtierError`` if the endpoint is missing or fails, or the step is unknown.
         """
         endpoint = self._endpoint()
         if endpoint is None:
             raise ClusterError("it has no endpoint", code="cluster.not-fit")
         match step:
             case DrainStep.BEGIN:
-                if await self._supports_named_drains(endpoint):
-                    await endpoint.begin_drain(drain.name, drain.seconds)
-            case DrainStep.WAIT if await self._supports_named_drains(endpoint):
+                await endpoint.begin_drain(drain.name, drain.seconds)
+            case DrainStep.WAIT:
                 # Drains that overlap wait for the same loads, and the endpoint takes few connections.
                 self._waiting.start(_wait_drained, endpoint)
                 await self._waiting.wait()
-            case DrainStep.WAIT:
-                async with _separate_connection(endpoint) as control:
-                    await control.drain_until_ended(pid or os.getpid())
             case DrainStep.FORGET:
                 await self._wait_for_ranks_to_leave(drain.ranks, FORGET_SECONDS)
             case DrainStep.END:
@@ -358,10 +341,6 @@ class PoolDrains:
         pool = await controller.fetch_pool()
         return pool is None or any(s.rank in ranks and s.total_bytes for s in pool.segments)
 
-    async def _supports_named_drains(self, endpoint: EndpointControl) -> bool:
-        """Asks the endpoint, and returns whether its release knows ``begin_drain``."""
-        return EndpointStatus.model_validate(await endpoint.status()).drains is not None
-
     async def _fetch_endpoint_status(self) -> EndpointStatus | None:
         """Returns the endpoint's present status; ``None`` if there is no endpoint or no answer."""
         endpoint = self._endpoint()
@@ -387,23 +366,14 @@ def _new_drain(seconds: float, ranks: tuple[int, ...] = ()) -> PoolDrain:
     return PoolDrain(secrets.token_hex(8), min(seconds, MAX_DRAIN_SECONDS), ranks)
 
 
-@contextlib.asynccontextmanager
-async def _separate_connection(endpoint: EndpointControl) -> AsyncIterator[EndpointControl]:
-    """Yields a new control connection to the endpoint, and closes it afterwards.
-
-    On the shared connection, a command that takes seconds would delay a change of master.
-    """
+async def _wait_drained(endpoint: EndpointControl) -> None:
+    """Waits until the endpoint reports that the pool is drained."""
+    # On the shared connection, a command that takes seconds would delay a change of master.
     control = EndpointControl(endpoint.path)
     try:
-        yield control
+        await control.wait_drained()
     finally:
         await control.close()
-
-
-async def _wait_drained(endpoint: EndpointControl) -> None:
-    """Waits, on a separate connection, until the endpoint reports that the pool is drained."""
-    async with _separate_connection(endpoint) as control:
-        await control.wait_drained()
 
 
 def _active_providers(clients: Sequence[EndpointClient]) -> list[EndpointClient]:

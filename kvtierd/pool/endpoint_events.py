@@ -74,7 +74,7 @@ class EndpointEvents:
                 "tier.relay-failed",
                 "a relay process has ended or frozen, and is replaced; kvtierctl logs endpoint says why",
             )
-        self._report_gate(before.gate or GateStatus(), status.gate or GateStatus())
+        self._report_gate(before.gate, status.gate)
 
     def _time_unlinked_clients(self, status: EndpointStatus) -> None:
         """Records since when each member has had no link. MemCache never redials one that breaks while it registers."""

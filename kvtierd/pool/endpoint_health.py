@@ -1,4 +1,4 @@
-"""Describes what keeps the endpoint from storing or finding blocks, although the pool is up.
+"""Describes what keeps the endpoint from storing or finding blocks, although the pool is up. Pure.
 
 The master publishes its problems to the other nodes, so their texts have no figure that changes with each sample.
 """
@@ -7,7 +7,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvtierd import __version__
 from kvtierd.base.wording import join_names, pluralize
+from kvtierd.plan.model import NodePlan
 from kvtierd.pool.endpoint_status import EndpointStatus
 
 LONG_DRAIN_SECONDS = 25.0  # beyond a usual action, and the expiry of a drain whose daemon has died
@@ -33,7 +35,7 @@ def endpoint_problems(
         problems.append(
             f"all lookups have missed for over {LONG_DRAIN_SECONDS:g} s: {_describe_drain(drain_actions)}; {remedy}"
         )
-    if status.gate is not None and status.gate.off_reason:
+    if status.gate.off_reason:
         problems.append(
             f"the reuse gate has turned itself off ({status.gate.off_reason}),"
             " so a crash of the MetaService empties the pool;"
@@ -53,7 +55,7 @@ def endpoint_notes(status: EndpointStatus, drain_actions: Sequence[str]) -> list
     notes = []
     if status.drains and status.draining_seconds < LONG_DRAIN_SECONDS:
         notes.append(f"lookups miss for now: {_describe_drain(drain_actions)}")
-    if status.gate is not None and status.gate.outdated_lists:
+    if status.gate.outdated_lists:
         notes.append(
             f"a crash of the MetaService now would drop the blocks of {pluralize(status.gate.outdated_lists, 'provider')}"
             " that the reuse gate found too slow"
@@ -63,5 +65,39 @@ def endpoint_notes(status: EndpointStatus, drain_actions: Sequence[str]) -> list
 
 def _describe_drain(actions: Sequence[str]) -> str:
     """Returns a clause on what the pool is drained for; without ``actions``, another node or an earlier daemon."""
-    purpose = join_names(actions) if actions else "an action of another node or an earlier kvtierd"
+    purpose = (
+        join_names(actions) if actions else "an action of another node, or one from before kvtierd's restart"
+    )
     return f"the pool is drained for {purpose}"
+
+
+def describe_outdated_endpoint(
+    status: EndpointStatus, plan: NodePlan, *, keys_outlive_endpoint: bool
+) -> str | None:
+    """Returns the note for ``kvtierctl status``, or ``None`` if the endpoint has the daemon's version.
+
+    ``kvtierd.plan.changes.upgrade`` does not notice such a process, since its specification never changes.
+
+    Args:
+        keys_outlive_endpoint: With the settings in force, a new endpoint accepts the providers' lists of keys.
+    """
+    if status.version == __version__:
+        return None
+    cost = _describe_restart_cost(status, plan, keeps_keys=keys_outlive_endpoint)
+    return f"the endpoint still runs kvtierd {status.version}. For {__version__}, run kvtierctl restart endpoint; {cost}"
+
+
+def _describe_restart_cost(status: EndpointStatus, plan: NodePlan, *, keeps_keys: bool) -> str:
+    """Returns a clause that says what a restart of the endpoint would do to this node's blocks and units."""
+    if status.target is None:
+        return "wait until the cluster has a master, since the cost depends on this node's role"
+    is_follower = "peer" in status.target
+    providers = [unit.id for unit in plan.units if plan.pool.is_provider(unit)]
+    if is_follower and providers:
+        return (
+            f"on a follower, that drops the node's blocks and restarts {', '.join(providers)},"
+            " so make this node the master first"
+        )
+    if is_follower or keeps_keys:
+        return "lookups then miss for some seconds, but the pool keeps its blocks"
+    return "that empties the pool"

@@ -1,14 +1,10 @@
-"""What the daemon reads of the endpoint's status. ``kvtierd.endpoint.commands.status`` describes the whole answer.
-
-An endpoint of an earlier release may still run after an upgrade, so fields that came later have defaults.
-"""
+"""What the daemon reads of the endpoint's status. ``kvtierd.endpoint.commands.status`` describes the whole answer."""
 
 from __future__ import annotations
 
 from pydantic import AliasPath, BaseModel, Field
 
 from kvtierd.base.tasks import TaskFailure
-from kvtierd.endpoint.targets import NO_HANDSHAKE
 
 
 class EndpointClient(BaseModel, frozen=True, populate_by_name=True):
@@ -26,7 +22,7 @@ class EndpointClient(BaseModel, frozen=True, populate_by_name=True):
     rank: int | None = None
     provider: bool = False
     layerwise: bool = False
-    recomputes: bool | None = None
+    recomputes: bool = False
     lookups: int = 0
     lookup_hits: int = 0
     read_hits: int = 0
@@ -58,32 +54,22 @@ class GateStatus(BaseModel, frozen=True):
 
     Attributes:
         off_reason: Why it has turned itself off, or "".
-        in_doubt: The pool may hold wrong blocks, and must be purged.
-        ranks: Those whose providers have a link; ``None`` from an endpoint before 0.5.0.
+        doubt_reason: Why the pool may hold wrong blocks and must be purged, or "".
+        ranks: Those whose providers have a link.
         replaying: The providers that have not finished their replay.
         outdated_lists: The providers whose lists count as outdated, because they were slow to confirm removals.
     """
 
     on: bool = False
     off_reason: str = ""
-    in_doubt: bool = False
     doubt_reason: str = ""
     refused_saves: int = 0
     outdated_lists: int = 0
-    ranks: frozenset[int] | None = None
+    ranks: frozenset[int] = frozenset()
     replaying: int = 0
     replayed_keys: int = 0
     discarded_keys: int = 0
     unguarded_keys: int = 0
-
-    @property
-    def doubt(self) -> str:
-        """Why the pool must be purged, or "". An endpoint that names no reason detects only overlapping replays."""
-        return (
-            (self.doubt_reason or "a provider has replayed two keys for the same memory")
-            if self.in_doubt
-            else ""
-        )
 
 
 class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
@@ -93,46 +79,50 @@ class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
         target: Where it relays to: the addresses of a MetaService, or ``{"peer": NAME}``; ``None`` without a master.
         epoch: The epoch of that target. ``epoch_seen`` is the highest that any peer has named.
         reachable: Whether the MetaService answers it. ``last_error`` says why not.
+        handshake_timed_out: The target took the last health check's connection, but did not answer.
         meta_instance: Identifies the MetaService's process, alike on all nodes.
-        drains: How many are in force; ``None`` from an endpoint that does not know ``begin_drain``.
+        drains: How many are in force.
         draining_seconds: For how long drains have made lookups miss without a break.
         saves_paused_seconds: For how much longer saves get a miss after a broken link.
-        quarantined: Every request is answered as a miss; ``None`` if its release cannot do that.
+        quarantined: Every request is answered as a miss.
     """
 
-    version: str | None = None  # an endpoint before 0.5.0 reports none
+    version: str = ""
     mode: str = "serve"
     admission: str = "all"
     target: dict[str, str] | None = None
-    quarantined: bool | None = None
+    quarantined: bool = False
     plain_links: int = Field(0, validation_alias=AliasPath("plain_relay", "count"))
     peers: tuple[InboundPeer, ...] = Field((), validation_alias=AliasPath("inbound", "peers"))
     epoch: int = 0
     epoch_seen: int = 0
     reachable: bool = Field(True, validation_alias=AliasPath("backend", "reachable"))
     last_error: str | None = Field(None, validation_alias=AliasPath("backend", "last_error"))
+    handshake_timed_out: bool | None = Field(
+        None, validation_alias=AliasPath("backend", "handshake_timed_out")
+    )
     meta_instance: str | None = Field(None, validation_alias=AliasPath("backend", "life"))
     survivors_expected: int = Field(0, validation_alias=AliasPath("survivors", "expected"))
     survivors_back: int = Field(0, validation_alias=AliasPath("survivors", "back"))
     clients: tuple[EndpointClient, ...] = ()
     started_unix_seconds: float = 0.0
-    access_log_bytes: int | None = None
-    timed_lookups: int | None = Field(None, validation_alias=AliasPath("totals", "timed_lookups"))
+    access_log_bytes: int = 0
+    timed_lookups: int = Field(0, validation_alias=AliasPath("totals", "timed_lookups"))
     lookup_microseconds: int = Field(0, validation_alias=AliasPath("totals", "lookup_microseconds"))
     relay_processes: tuple[object, ...] = Field((), validation_alias=AliasPath("inbound", "relay_processes"))
     relay_failures: int = Field(0, validation_alias=AliasPath("inbound", "relay_failures"))
     failing_tasks: tuple[TaskFailure, ...] = ()
-    gate: GateStatus | None = None  # an endpoint before 0.4.0 has none
+    gate: GateStatus = GateStatus()
     replaying: int = 0  # this node's providers
     awaiting_store: int = 0  # likewise
-    drains: int | None = None
+    drains: int = 0
     draining_seconds: float = 0.0
     saves_paused_seconds: float = 0.0
     overdue_drains: int = 0
     waiting_loads: int = 0
     overdue_loads: int = Field(0, validation_alias=AliasPath("totals", "overdue_loads"))
-    ended_writes: int | None = Field(None, validation_alias=AliasPath("totals", "ended_writes"))
-    failed_writes: int | None = Field(None, validation_alias=AliasPath("totals", "failed_writes"))
+    ended_writes: int = Field(0, validation_alias=AliasPath("totals", "ended_writes"))
+    failed_writes: int = Field(0, validation_alias=AliasPath("totals", "failed_writes"))
 
     @property
     def is_open(self) -> bool:
@@ -143,7 +133,10 @@ class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
     def meta_ignores_handshakes(self) -> bool:
         """Whether this node's own MetaService has its port open, but answers no new client."""
         is_local = self.target is not None and "peer" not in self.target
-        return is_local and not self.reachable and (self.last_error or "").endswith(NO_HANDSHAKE)
+        timed_out = self.handshake_timed_out
+        if timed_out is None:  # an endpoint of 0.6.0 has only these words for it
+            timed_out = (self.last_error or "").endswith("does not answer a handshake")
+        return is_local and not self.reachable and timed_out
 
     @property
     def linked_ranks(self) -> tuple[int, ...]:

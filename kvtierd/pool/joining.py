@@ -6,8 +6,7 @@ is there. The join ends when the other ranks have mapped that memory; until then
 wait for joining ranks.
 
 If one is cut off while it allocates, the endpoint does not let it reconnect, and a pool holder is restarted at once.
-Behind an older endpoint it reconnects, and erases the role of rank 0; one cut mends that once it has left (see
-``state_machine``).
+One that does reconnect erases the role of rank 0; one cut mends that once it has left (see ``state_machine``).
 """
 
 from __future__ import annotations

@@ -21,9 +21,13 @@ from kvtierd.pool.client_recovery import ClientRecovery
 from kvtierd.pool.controller import PoolController
 from kvtierd.pool.drain import PoolDrains
 from kvtierd.pool.endpoint_events import EndpointEvents
-from kvtierd.pool.endpoint_health import SAVES_PAUSED_NOTE, endpoint_notes, endpoint_problems
+from kvtierd.pool.endpoint_health import (
+    SAVES_PAUSED_NOTE,
+    describe_outdated_endpoint,
+    endpoint_notes,
+    endpoint_problems,
+)
 from kvtierd.pool.endpoint_status import EndpointStatus
-from kvtierd.pool.endpoint_upgrade import describe_outdated_endpoint
 from kvtierd.pool.state_machine import NO_POOL, PoolStateMachine, PoolView
 from kvtierd.pool.stuck_segments import StuckSegments
 from kvtierd.settings import Settings
@@ -237,11 +241,9 @@ class PoolLink:
             return "no plan is in force"
         if self.controller is not None and self.controller.doubt:
             return self.controller.doubt
-        if (answer := self._last_known_status) is not None:
-            if answer.gate is None:
-                return "the endpoint is from before 0.4.0 and has not been restarted"
-            if answer.gate.off_reason:
-                return f"the reuse gate has turned itself off: {answer.gate.off_reason}"
+        status = self._last_known_status
+        if status is not None and status.gate.off_reason:
+            return f"the reuse gate has turned itself off: {status.gate.off_reason}"
         return why_crash_purges(self._node.settings, plan.memcache_version)
 
     @property

@@ -77,7 +77,7 @@ class PoolMonitor:
         if why := self._pool.why_crash_purges() or self._mastership.remote_clients.why_crash_purges():
             return why
         status = self._pool.status
-        if status is None or status.gate is None:
+        if status is None:
             return "the endpoint does not answer"
         return None if status.gate.on else "the endpoint's reuse gate is off"
 
@@ -89,7 +89,7 @@ class PoolMonitor:
         None count unless the pool is serving and the gate is on.
         """
         # Only a gate that is on sees every provider's link.
-        if not is_serving or gate is None or not gate.on or gate.ranks is None:
+        if not is_serving or gate is None or not gate.on:
             self._pool.stuck_segments.update((), monotonic_seconds())
         elif pool is not None:
             self._pool.stuck_segments.update(ranks_without_provider(pool, gate.ranks), monotonic_seconds())
@@ -155,8 +155,7 @@ class PoolMonitor:
                 survivors_seconds=RECONNECT_DEADLINE_SECONDS if direct else SURVIVORS_SECONDS,
                 clients_alive=self._may_have_live_clients(),
                 endpoint_is_due=link.endpoint is not None and (status is None or not status.reachable),
-                passes_outdated_lists=status is not None and gate is None,
-                doubt=gate.doubt if gate is not None else "",
+                doubt=gate.doubt_reason if gate is not None else "",
                 replaying=gate.replaying if gate is not None else 0,
                 replayed_keys=gate.replayed_keys if gate is not None else 0,
                 orphaned_ranks=_orphaned_ranks(pool, gate),
@@ -183,7 +182,7 @@ class PoolMonitor:
 
 def _orphaned_ranks(pool: PoolState | None, gate: GateStatus | None) -> tuple[int, ...]:
     """Returns the ranks that have no provider but may have keys in the MetaService; empty if unknown."""
-    if pool is None or gate is None or gate.ranks is None:
+    if pool is None or gate is None:
         return ()
     # A gate that is off may not understand the registrations of this MemCache.
     return tuple(ranks_with_orphaned_keys(pool, gate.ranks, sees_all_links=gate.on))

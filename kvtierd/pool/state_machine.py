@@ -99,7 +99,6 @@ class PoolInputs:
         survivors_seconds: How long survivors are waited for.
         clients_alive: Some process that may have a rank is running: without any there are no survivors to wait for.
         endpoint_is_due: There is an endpoint, but it does not answer or has not found the MetaService yet.
-        passes_outdated_lists: The endpoint is from before 0.4.0, and lets every replay through.
         doubt: Why the endpoint suspects wrong blocks in the pool, or "".
         replaying, replayed_keys: How many providers replay now, and how many keys they have sent since the endpoint's start.
         orphaned_ranks: Those that have no provider, but may have keys in the MetaService.
@@ -125,7 +124,6 @@ class PoolInputs:
     survivors_seconds: float = SURVIVORS_SECONDS
     clients_alive: bool = True
     endpoint_is_due: bool = False
-    passes_outdated_lists: bool = False
     doubt: str = ""
     replaying: int = 0
     replayed_keys: int = 0
@@ -265,7 +263,7 @@ class PoolStateMachine:
             self.doubt or sample.endpoint_mode == "recover" or sample.endpoint_admission == "survivors"
         ):
             # The instance is the same, but its clients were cut off (a hang, a restarted endpoint): survivors first.
-            self._begin_recovery(sample, unclean=sample.passes_outdated_lists)
+            self._begin_recovery(sample, unclean=False)
         is_long_purge = sample.keys_to_purge is not None and (
             sample.pool is None or sample.keys_to_purge > FEW_KEYS
         )
@@ -370,8 +368,6 @@ class PoolStateMachine:
     def _step_serving(self, sample: PoolInputs, pool: PoolState) -> tuple[PoolAction, ...]:
         """Updates the members of a serving pool, and returns the actions that mend lost roles and open the endpoint."""
         cuts = self._plan_cut_for_lost_roles(sample, pool)
-        if self._phase == "recovering":
-            return tuple(cuts)
         self._record_members(pool)
         return (*cuts, *self._actions_to_open(sample))
 
@@ -398,10 +394,7 @@ class PoolStateMachine:
         return tuple(actions)
 
     def _plan_cut_for_lost_roles(self, sample: PoolInputs, pool: PoolState) -> list[PoolAction]:
-        """Updates the timers of unknown roles, and counts and returns a ``CUT`` if one is due for a lost role.
-
-        Behind an endpoint from before 0.4.0, the cut also begins a recovery with a purge.
-        """
+        """Updates the timers of unknown roles, and counts and returns a ``CUT`` if one is due for a lost role."""
         now = sample.now_seconds
         unknown = ranks_with_unknown_role(pool.cluster)
         # A replay can delay the reports, and a cut would make it begin again.
@@ -419,12 +412,6 @@ class PoolStateMachine:
             return []
         self._cuts.update(curable)
         self._next_cut_seconds = sample.now_seconds + CUT_PAUSE_SECONDS
-        if sample.passes_outdated_lists:
-            self._phase = "recovering"
-            self._waiting_since_seconds = sample.now_seconds
-            self._purge_due = True
-            self._next_purge_seconds = self._next_cut_seconds  # after the replays that the cut causes
-            return [PoolAction.RECOVER, PoolAction.CUT]
         return [PoolAction.CUT]
 
     def _ranks_with_overdue_role(

@@ -247,12 +247,12 @@ _UNITS: Final[MetricGroup[UnitView]] = MetricGroup(("unit", "kind"), _unit_items
 
 _ENDPOINT: Final[MetricGroup[EndpointStatus]] = MetricGroup((), lambda state: _single_item(state.endpoint), (
     Metric("kvtierd_tier_draining_seconds", "For how long drains have made all lookups miss; 0 without one.",
-           lambda e: None if e.drains and not e.draining_seconds else e.draining_seconds),  # an older one cannot tell
-    Metric("kvtierd_tier_gate_on", "1 while the reuse gate is on.", lambda e: e.gate is not None and e.gate.on),
+           lambda e: e.draining_seconds),
+    Metric("kvtierd_tier_gate_on", "1 while the reuse gate is on.", lambda e: e.gate.on),
     Metric("kvtierd_tier_gate_failed", "1 while the reuse gate has turned itself off.",
-           lambda e: e.gate is not None and bool(e.gate.off_reason)),
+           lambda e: bool(e.gate.off_reason)),
     Metric("kvtierd_tier_refused_saves_total", "Calls to save that the reuse gate refused.",
-           lambda e: e.gate.refused_saves if e.gate else None),
+           lambda e: e.gate.refused_saves),
     Metric("kvtierd_tier_ended_saves_total", "Keys that this node's clients have tried to copy into the pool.",
            lambda e: e.ended_writes),
     Metric("kvtierd_tier_failed_saves_total", "Of those, the keys whose copy has failed.", lambda e: e.failed_writes),

@@ -38,7 +38,7 @@ class CommandHandlers:
         self._handlers: dict[str, tuple[_Command, frozenset[str]]] = {
             "status": (self._status, frozenset()),
             "open_access_log": (self._open_access_log, frozenset()),
-            "set_target": (self._set_target, frozenset({"meta", "config_store", "target", "epoch"})),
+            "set_target": (self._set_target, frozenset({"target", "epoch"})),
             "serve": (self._serve, frozenset()),
             "recover": (self._recover, frozenset()),
             "quiesce": (self._quiesce, frozenset({"timeout_seconds", "quiet_seconds", "settled_seconds"})),
@@ -131,8 +131,7 @@ class CommandHandlers:
 
         Raises ``EndpointError`` if either is malformed or refused.
         """
-        # Taken out first: ``_parse_target_arguments`` may parse all remaining arguments as the target.
-        epoch = arguments.pop("epoch", None)
+        epoch = arguments.get("epoch")
         if epoch is not None and (not isinstance(epoch, int) or not 0 < epoch <= MAX_EPOCH):
             raise EndpointError(f"epoch: expected a number from 1, got {epoch!r}", code="endpoint.request")
         target = self._parse_target_arguments(arguments)
@@ -143,16 +142,11 @@ class CommandHandlers:
         }
 
     def _parse_target_arguments(self, arguments: dict[str, Any]) -> AnyTarget | None:
-        """Returns the checked target, given as two addresses or as ``target`` in the configuration's form.
-
-        ``None`` means no master. Raises ``EndpointError``.
-        """
-        if ("target" in arguments) == bool(arguments.keys() & {"meta", "config_store"}):
-            raise EndpointError(
-                "set_target takes either meta and config_store, or target", code="endpoint.request"
-            )
+        """Returns the checked argument "target"; ``None`` means no master. Raises ``EndpointError``."""
+        if "target" not in arguments:
+            raise EndpointError("set_target needs a target", code="endpoint.request")
         try:
-            target = parse_target(arguments.get("target", arguments) if "target" in arguments else arguments)
+            target = parse_target(arguments["target"])
             self._service.config.check_target(target)
         except EndpointError as error:
             raise EndpointError(error.message, hint=error.hint, code="endpoint.request") from None

@@ -23,13 +23,13 @@ REPLAY_GAP_SECONDS = 10.0  # a replay without a request for so long has stalled
 def build_status(service: EndpointService) -> dict[str, Any]:
     """Returns the endpoint's status, after dropping ended processes from the survivors.
 
-    - ``protocol``: 2; ``version``: the release whose code this process runs, since 0.5.0.
-    - ``mode``, ``mode_reason``, ``quiesced``, "admission"; since 0.4.0 ``quarantined``.
+    - ``protocol``: 2; ``version``: the release whose code this process runs.
+    - ``mode``, ``mode_reason``, ``quiesced``, ``quarantined``, ``admission``.
     - ``target``: as in the configuration, null without a master; ``epoch``: the assigned one, 0 before the first;
       ``epoch_seen``: the highest known; ``deposed``: this host's MetaService was master and a higher epoch has begun;
       ``suspended``: there is no master, and existing links are kept.
-    - ``backend`` {reachable, reachable_since_unix_seconds, last_error, deaths, life}: ``life`` is the instance id of the
-      MetaService process, the same on all nodes.
+    - ``backend`` {reachable, reachable_since_unix_seconds, last_error, handshake_timed_out, deaths, life}: ``life`` is
+      the instance id of the MetaService process, the same on all nodes.
     - ``survivors`` {expected, back}: processes that had joined, still run and can come back, and how many of them have a
       link to the present MetaService and have replayed their keys; ``stranded``: fenced ones, which have to be restarted.
     - ``connections``, ``waiting``, ``orphans`` (links without a MetaService), ``silent`` (links whose MetaService says
@@ -42,17 +42,16 @@ def build_status(service: EndpointService) -> dict[str, Any]:
     - ``tls`` {loaded_unix_seconds, problem}, null without.
     - ``clients``: a list of ``ClientProcess.as_dict``, connected ones first; ``back``: it has a link to the present
       MetaService; and ``totals`` in the same counters.
-    - ``access_log_bytes``: all that was written to the ``access_log``, which version 0.1.0 lacks.
-    - ``failing_tasks``: [{name, count, error, at_seconds}]: its background work that keeps failing; since 0.4.0.
+    - ``access_log_bytes``: all that was written to the ``access_log``.
+    - ``failing_tasks``: [{name, count, error, at_seconds}]: its background work that keeps failing.
     - ``drains``: how many are in force; ``overdue_drains``: how many have passed their deadline; ``waiting_loads``: links
-      on which a load waits for the MetaService. All since 0.4.0.
-    - ``gate`` {on, in_doubt, keys, replaying, and the ``GateCounters``}: the reuse gate, which works on the master;
-      ``replaying``: this node's providers whose replay is advancing. Both since 0.4.0.
-    - Since 0.5.0: ``draining_seconds``: for how long drains have been in force without a break; ``saves_paused_seconds``:
-      for how much longer at most saves get misses; in ``gate``, ``off_reason``, ``doubt_reason``, ``outdated_lists``, and
-      ``ranks``: those whose providers have a link; ``awaiting_store``: this node's providers that have dialled the config
-      store and have no answer yet.
-    - After 0.6.0: in ``gate``, ``has_seen_ssds``.
+      on which a load waits for the MetaService.
+    - ``draining_seconds``: for how long drains have been in force without a break; ``saves_paused_seconds``: for how much
+      longer at most saves get misses.
+    - ``gate`` {on, off_reason, in_doubt, doubt_reason, has_seen_ssds, keys, ranks, replaying, outdated_lists, and the
+      ``GateCounters``}: the reuse gate, which works on the master. ``ranks``: those whose providers have a link.
+    - ``replaying``: this node's providers whose replay is advancing; ``awaiting_store``: those that have dialled the
+      config store and have no answer yet.
     """
     state = service.state
     # This changes the state on purpose: the daemon must not wait for survivors that have ended.

@@ -26,7 +26,7 @@ from kvtierd.endpoint.connect.process_lookup import find_client
 from kvtierd.endpoint.peers.hop import HopReply, Port
 from kvtierd.endpoint.relay.pump import Receiver
 from kvtierd.endpoint.state.machine import EndpointState
-from kvtierd.endpoint.targets import NO_HANDSHAKE, PeerTarget
+from kvtierd.endpoint.targets import PeerTarget
 from kvtierd.memcache import framing
 
 _log = logging.getLogger(__name__)
@@ -131,7 +131,7 @@ class MetaWatcher:
                     return
             except TimeoutError:
                 silent = True
-                self._record_failure(f"{target} {NO_HANDSHAKE}", gone=False)
+                self._record_failure(f"{target} does not answer a handshake", gone=False, timed_out=True)
             except MetaGoneError as error:
                 silent = False
                 self._record_failure(str(error), gone=True)
@@ -172,7 +172,7 @@ class MetaWatcher:
             _log.info("MetaService at %s answers", self._state.target)
         self._on_change()
 
-    def _record_failure(self, why: str, *, gone: bool) -> None:
+    def _record_failure(self, why: str, *, gone: bool, timed_out: bool = False) -> None:
         """Records the MetaService as gone or silent, logs a new loss, and calls ``on_change``."""
         if gone:
             if self._state.meta.reachable or self._state.meta.since is not None:
@@ -181,7 +181,7 @@ class MetaWatcher:
         else:
             if self._state.meta.reachable:
                 _log.warning("MetaService does not answer: %s", why)
-            self._state.record_meta_silent(why)
+            self._state.record_meta_silent(why, timed_out=timed_out)
         self._on_change()
 
     async def _check_once(self) -> tuple[HopReply | None, ProcessIdentity | None]:

@@ -2,10 +2,10 @@
 
 The status must outlive masters, so it is kept on the provider's host. It travels on the provider's link, and so stays in
 order with the list's changes: to the gate as a label on each REGISTER request, and back as a *notice*, which is a frame
-that the provider never gets. An endpoint before 0.4.0 sets no label, and gets and sends no notice.
+that the provider never gets. A link whose handshake names no rank has no label, and gets no notice.
 
 A notice with a sequence number asks for a confirmation: the same frame, sent back once the record would outlast a kill of
-the endpoint. Endpoints before 0.5.0 record such a notice, but do not confirm it.
+the endpoint.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class ListStatusRecorder:
         """
         if self._label is None:
             self._label = self._statuses.get(self._rank, ListStatus.NEW)
-            # A master before 0.4.0 serves without a gate, and does not say so.
+            # The list counts as gated again only when this link's gate says so.
             if self._label is ListStatus.GATED or framing.ends_registration(register):
                 self.record(ListStatus.UNGATED)
         return with_label(register, self._label)

@@ -352,12 +352,12 @@ class ReuseGate:
         """Returns whether the rank's replayed keys may reach the MetaService, whatever has caused the replay.
 
         False for ``OUTDATED``, ``NEW`` or a provider that was distrusted in its absence. A guarding gate trusts
-        ``GATED`` and not ``UNGATED``. All other lists are trusted only at the rank's first replay of a rebuild.
+        only ``GATED``. Without it, a list is trusted only at the rank's first replay of a rebuild.
         """
         was_absent = self._present_ranks is not None and rank not in self._present_ranks
         if was_absent or status in (ListStatus.OUTDATED, ListStatus.NEW):
             return False
-        if self.is_guarding and status is not ListStatus.UNKNOWN:
+        if self.is_guarding:
             return status is ListStatus.GATED
         # Such a list is true only after a quiesced stop. After any other, the daemon purges what the rebuild has taken.
         return self._rebuilding and rank not in self._rebuilt_ranks

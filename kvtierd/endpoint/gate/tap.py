@@ -41,7 +41,7 @@ class GatePort(Protocol):
 
     @property
     def forwards_remove_all(self) -> bool:
-        """False for the gate of a 0.6.0 endpoint, which starts this release's relay processes after an upgrade."""
+        """Whether the gate takes REMOVE_ALL. A relay process learns that from the gate's greeting."""
         ...
 
     def send(self, link: Deliver, sender: Side, frame: bytes) -> None:

@@ -22,7 +22,8 @@ from kvtierd.memcache.framing import OPCODE_AT, WRITE_OPCODES
 
 _ENVELOPE = struct.Struct("<QBI")
 # No link has this number. The gate's first envelope has it, and says that the gate forwards REMOVE_ALL. A new
-# ``CHANNEL_VERSION`` would instead leave a running 0.6.0 endpoint without relay processes.
+# ``CHANNEL_VERSION`` would instead leave a running 0.6.0 endpoint without relay processes, since it starts
+# those of the installed code.
 _GREETING = 2**64 - 1
 
 

@@ -264,7 +264,7 @@ class RankReuseGuard:
         entries = dict.fromkeys(added, (_OwnerKind.JOINED, ""))
         entries.update(_parse_owner_entries(reply))
         self.absent -= {*entries, self._rank}
-        if self._first_check:  # the provider of an older endpoint writes no owner, and may have been replaced
+        if self._first_check:  # a provider without a named owner may have been replaced
             self._releasing = {rank: "" for rank, owner in self._owners.items() if not owner}
         if self._overdue:
             self._give_up_on_absent()

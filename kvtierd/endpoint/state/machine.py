@@ -50,6 +50,7 @@ class MetaLiveness:
     reachable: bool = False
     since: float | None = None
     last_error: str = "not tried yet"
+    handshake_timed_out: bool = False  # at the last health check
     deaths: int = 0
     gone: bool = False
     process: ProcessIdentity | None = None
@@ -62,6 +63,7 @@ class MetaLiveness:
             "reachable": self.reachable,
             "reachable_since_unix_seconds": self.since if self.reachable else None,
             "last_error": self.last_error,
+            "handshake_timed_out": self.handshake_timed_out,
             "deaths": self.deaths,
             "life": f"{self.instance_id:016x}" if self.instance_id else None,
         }
@@ -199,6 +201,7 @@ class EndpointState:
         meta.reachable = True
         meta.since = unix_seconds
         meta.last_error = ""
+        meta.handshake_timed_out = False
         return True
 
     def _is_another_instance(self, process: ProcessIdentity | None, instance_id: int) -> bool:
@@ -210,11 +213,12 @@ class EndpointState:
             return bool(self.meta.instance_id) and instance_id != self.meta.instance_id
         return process is not None and self.meta.process not in (None, process)
 
-    def record_meta_silent(self, why: str) -> None:
+    def record_meta_silent(self, why: str, *, timed_out: bool = False) -> None:
         """Marks the MetaService as unreachable. It may be alive, so there is no purge and admission stays open."""
         self.meta.reachable = False
         self.meta.gone = False
         self.meta.last_error = why
+        self.meta.handshake_timed_out = timed_out
 
     def record_meta_gone(self, why: str) -> None:
         """Records that nobody listens at the target.
@@ -226,6 +230,7 @@ class EndpointState:
         self.meta.reachable = False
         self.meta.gone = True
         self.meta.last_error = why
+        self.meta.handshake_timed_out = False
         if not was_there:
             return
         self.meta.since = self.meta.process = None

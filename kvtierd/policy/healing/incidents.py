@@ -107,7 +107,7 @@ class Incidents:
     ) -> None:
         """Opens an incident for all keys of each plugin, since a late save can overwrite any block in the pool.
 
-        One incident has one plugin: that is all that the nodes of release 0.6 understand.
+        An incident has one plugin, in the stored file and between nodes.
         """
         cause = f"a save of {unit} on {node} has outlasted its lease"
         for plugin in sorted(plugins):

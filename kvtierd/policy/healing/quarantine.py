@@ -62,19 +62,10 @@ class Quarantine:
         A switch also makes the healer update its suspects.
         """
         status = EndpointStatus.model_validate(await endpoint.status())
-        self.in_force = wanted and bool(status.quarantined)
-        self.obstacle = _why_no_quarantine(status)
+        self.in_force = wanted and status.quarantined
+        self.obstacle = "the endpoint cannot read the calls of a client" if status.plain_links else ""
         if status.quarantined == wanted or (wanted and self.obstacle):
             return
         await endpoint.quarantine(on=wanted)
         self._update_suspects()  # an engine that has started meanwhile could still read the pool
         self.in_force = wanted
-
-
-def _why_no_quarantine(status: EndpointStatus) -> str:
-    """Returns why the endpoint cannot put the pool in quarantine, or ""."""
-    if status.quarantined is None:
-        return "the endpoint is of an earlier release"
-    if status.plain_links:
-        return "the endpoint cannot read the calls of a client"
-    return ""

@@ -137,8 +137,7 @@ class ClientWatcher:
             spec = plan.unit(client.unit)
             if spec is not None and supervisor.running_spec(spec).on_failed_load == "recomputes":
                 pids |= client.pids
-        rows = [row for row in status.clients if row.recomputes is not None]  # none before 0.4.0
-        if any(row.recomputes != (row.pid in pids) for row in rows):
+        if any(row.recomputes != (row.pid in pids) for row in status.clients):
             # A failure is tried again at the next sample.
             with suppress_and_log("name the engines that recompute", KvtierError):
                 await endpoint.set_recomputing(sorted(pids))

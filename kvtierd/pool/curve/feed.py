@@ -71,8 +71,6 @@ class CurveFeed:
             return PoolCurve("not-master")
         if link.endpoint is None:
             return PoolCurve("direct")
-        if link.status is not None and link.status.access_log_bytes is None:
-            return PoolCurve("old-endpoint")
         return self._curve
 
     def accept_peer_sample(self, request: pb.ReportAccessesRequest) -> int:
@@ -97,10 +95,10 @@ class CurveFeed:
     def poll(self, pool: PoolSnapshot | None) -> None:
         """Starts the sampling and prediction that are due, in the background.
 
-        Does nothing without an access log, or until the pool has had traffic. A former master drops its model.
+        Does nothing without an answer of the endpoint, or until the pool has had traffic. A former master drops its model.
         """
         status = self._link.status
-        if status is None or status.access_log_bytes is None:
+        if status is None:
             return
         lookups = pool.totals.get("looked_up_keys", 0) if pool is not None else 0
         self._started |= status.access_log_bytes >= START_BYTES or lookups >= START_LOOKUPS

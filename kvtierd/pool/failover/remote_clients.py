@@ -59,7 +59,7 @@ class RemoteClients:
     def why_crash_purges(self) -> str | None:
         """Returns why another node keeps the pool's blocks from outliving a crash, or ``None``.
 
-        A node that was never heard from, or runs a release before 0.4.0, is a reason. A lost node's last word counts.
+        A node that was never heard from is a reason. A lost node's last word counts.
         """
         if not self._membership.is_clustered:
             return None
@@ -69,8 +69,6 @@ class RemoteClients:
                 continue  # this node
             if link.facts is None:
                 return f"{peer.name} has not been heard from"
-            if link.facts.why_crash_purges is None:
-                return f"{peer.name} runs a kvtierd before 0.4.0"
             if link.facts.why_crash_purges:
                 return f"on {peer.name}, {link.facts.why_crash_purges}"
         return None

@@ -173,7 +173,7 @@ class Switchover:
         removals = await controller.wait_for_no_removals()
         drained = await self._drain.enter_async_context(self._pool.drains.drain_at_master("a switchover"))
         if not drained:
-            # An endpoint of 0.3.0 drains in a quiesce, but not once it holds calls.
+            # A quiesce drains too, but not once the endpoint holds calls.
             self._all_steps_succeeded = False
             return await controller.quiesce()
         await self._request_step(
@@ -344,9 +344,9 @@ class SwitchoverSteps:
     async def _prepare_for_hold(self, endpoint: EndpointControl, *, runs_meta: bool) -> None:
         """Ends any earlier hold, and starts the endpoint's relay processes if a MetaService runs here.
 
-        Raises ``KvtierError`` if calls cannot be held: the endpoint is too old, or a layer-wise engine is connected.
+        Raises ``KvtierError`` if calls cannot be held: the endpoint does not answer, or a layer-wise engine is connected.
         """
-        await endpoint.release(serve=False)  # an older endpoint refuses the command
+        await endpoint.release(serve=False)
         status = await self._pool.fetch_status()
         if status is not None and any(client.layerwise and client.connected for client in status.clients):
             raise ClusterError("the saves of a layer-wise engine must end first", code="cluster.not-fit")

@@ -189,20 +189,25 @@ def test_an_ordinary_user_gets_the_same(prepared: bool, ascend_home: Path) -> No
 
 
 @pytest.mark.parametrize("cache_name", ["cache", "a cache with spaces"])
-@pytest.mark.parametrize(
-    "earlier_release", [False, True], ids=["today's driver", "an earlier release's driver"]
-)
-def test_the_library_is_found_for_every_driver(tmp_path, ascend_home, cache_name, earlier_release):
+def test_the_library_is_found_for_every_driver(tmp_path, ascend_home, cache_name):
     home = shutil.copytree(ascend_home, tmp_path / cache_name / ascend_home.name)
-    if earlier_release:
-        home = shutil.copytree(home, home.with_name("earlier"))
-        (home / REDIRECT_LIBRARY).unlink()
     try:
         done = launch(tmp_path / "r", home, "cat", "/etc/ascend_install.info")
     finally:
         cleanup(tmp_path / "r")
     assert done.stderr == ""
     assert done.stdout == f"Driver_Install_Path_Param={home}\n"
+
+
+def test_nothing_runs_without_the_library(tmp_path, ascend_home):
+    home = shutil.copytree(ascend_home, tmp_path / "cache" / ascend_home.name)
+    (home / REDIRECT_LIBRARY).unlink()
+    try:
+        done = launch(tmp_path / "r", home, "echo", "ran")
+    finally:
+        cleanup(tmp_path / "r")
+    assert (done.returncode, done.stdout) == (77, "")
+    assert str(home / REDIRECT_LIBRARY) in done.stderr
 
 
 @pytest.mark.slow

@@ -52,7 +52,7 @@ def test_they_go_where_there_is_room_and_are_removed_from_there(tmp_path, free, 
 
 
 def test_the_memory_of_running_units_stays_where_it_is(tmp_path, free):
-    shm_dir_for(tmp_path / "root").mkdir()  # as every earlier release made it
+    shm_dir_for(tmp_path / "root").mkdir()
     assert make(tmp_path / "root") == "shm"
 
 

@@ -147,9 +147,11 @@ async def test_silence_is_noticed(rig: Rig) -> None:
     assert time.monotonic() - started > 0.9
     status = await rig.until(lambda s: not s["backend"]["reachable"])
     assert (status["mode"], status["silent"]) == ("serve", 1)  # silent is not dead
+    assert status["backend"]["handshake_timed_out"]
     assert answer_of(await client.ask(exist(2))) == framing.RESULT_NOT_FOUND  # at once
     rig.fake.frozen = False
-    await rig.until(lambda s: s["backend"]["reachable"] and s["silent"] == 0)
+    status = await rig.until(lambda s: s["backend"]["reachable"] and s["silent"] == 0)
+    assert not status["backend"]["handshake_timed_out"]
     assert answer_of(await client.ask(exist(3))) == 0  # on the same connection
     assert rig.fake.seen.count(Opcode.IS_EXIST) == 2, "the second was never sent on"
     status = await rig.control.status()
@@ -474,7 +476,7 @@ async def raw_control(rig: Rig, data: bytes) -> dict[str, Any]:
         (b'{"command": "admit", "who": "me"}\n', "survivors"),
         (b'{"command": "quiesce"}\n', "timeout_seconds"),
         (b'{"command": "quiesce", "timeout_seconds": 1e99}\n', "timeout_seconds"),
-        (b'{"command": "set_target", "meta": "x"}\n', "target"),
+        (b'{"command": "set_target"}\n', "target"),
         (b"x" * 70_000 + b"\n", "longer than"),
     ],
 )

@@ -301,9 +301,9 @@ def test_a_list_that_was_not_always_gated_is_erased_and_then_trusted(history):
     assert driver.notices() == [ListStatus.GATED]
 
 
-@pytest.mark.parametrize(("on", "history"), [(False, ListStatus.UNGATED), (True, ListStatus.UNKNOWN)])
-def test_an_unproven_list_is_taken_only_by_a_new_metaservice_and_only_once(on, history):
-    driver = GateDriver(on=on)
+@pytest.mark.parametrize("history", [ListStatus.UNGATED, ListStatus.UNKNOWN])
+def test_without_the_gate_a_list_is_taken_only_by_a_new_metaservice_and_only_once(history):
+    driver = GateDriver(on=False)
     driver.gate.begin_rebuild()
     assert driver.replay([OLD], history) == [OLD]
     assert driver.replay([OLD], history) == []
@@ -312,6 +312,13 @@ def test_an_unproven_list_is_taken_only_by_a_new_metaservice_and_only_once(on, h
     driver.gate.end_rebuild()
     assert driver.replay([OLD], history) == []
     assert bool(driver.notices()) == (history is not ListStatus.UNKNOWN)
+
+
+def test_a_gate_takes_no_list_without_a_label():
+    driver = GateDriver()
+    driver.gate.begin_rebuild()
+    assert driver.replay([OLD], ListStatus.UNKNOWN) == []
+    assert driver.confirm() == [(REMOVE, OLD)]
 
 
 def test_a_replay_is_progress_only_when_the_metaservice_has_answered():

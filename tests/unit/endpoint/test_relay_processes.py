@@ -239,7 +239,9 @@ async def test_a_successor_starts_its_processes_before_the_hold(tmp_path, monkey
     await command("hold", {"seconds": 60})
     await service.set_target(None, 2)
     if becomes_master:
-        await command("set_target", {"meta": "127.0.0.1:1", "config_store": "127.0.0.1:2", "epoch": 3})
+        await command(
+            "set_target", {"target": {"meta": "127.0.0.1:1", "config_store": "127.0.0.1:2"}, "epoch": 3}
+        )
     await command("release", {})
     assert relays.processes == (processes if becomes_master else [])
     relays.stop_processes()

@@ -295,7 +295,7 @@ async def test_a_limit_leaves_the_problem_and_its_commands_to_the_next_daemon(la
 async def test_without_a_quarantine_only_stopping_all_engines_heals(lab, policy):
     set_settings(lab.node, policy=policy)
     if not policy:
-        lab.status.clear()  # an endpoint of 0.3.0
+        lab.status["plain_relay"] = {"count": 1}
     lab.start_daemon()
     await lab.fail()
     assert lab.decide() == ()

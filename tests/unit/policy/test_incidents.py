@@ -123,7 +123,7 @@ def test_a_node_that_missed_a_healing_begins_another_if_such_an_engine_runs(runs
     assert [incident.id for incident in incidents.open] == [(4, "b")] * len(runs)
 
 
-def test_a_peer_of_an_earlier_release_counts_until_its_engine_is_stopped():
+def test_a_peer_that_does_not_track_the_incident_counts_until_its_engine_is_stopped():
     peer = NodeFacts("b", engine_keys=(EngineKeys("e", "w"), EngineKeys("other", "x")))
     assert suspects_on_peer(peer, Incident("p", "w")) == ["e"]
     assert (

@@ -11,7 +11,7 @@ import pytest
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.cluster.peers.facts import PoolDrain
 from kvtierd.cluster.peers.link import PeerLink
-from kvtierd.errors import ClusterError, EndpointError, UnitError
+from kvtierd.errors import ClusterError, UnitError
 from kvtierd.memcache.rest_replies import Segment
 from kvtierd.plan.units import META_ID
 from kvtierd.pool import drain
@@ -66,12 +66,7 @@ class Lab:
         self.steps["a"].append("wait")
 
     async def end_drain(self, _name):
-        if "drains" not in self.answer:
-            raise EndpointError("unknown command")
         self.steps["a"].append("end")
-
-    async def drain_until_ended(self, pid):
-        self.steps["a"].append(f"drain {pid}")
 
     async def set_recomputing(self, pids):
         self.steps["a"].append(pids)
@@ -134,11 +129,6 @@ async def test_the_drain_for_an_endpoint_lasts_until_its_clients_are_back(lab):
     lab.answer["survivors"]["back"] = 1
     await asyncio.sleep(1)
     assert lab.steps["b"][-1] == "end"
-
-
-async def test_an_older_endpoint_gets_the_command_that_it_knows(lab):
-    del lab.answer["drains"]
-    assert (await lab.stop())[0] == f"drain {os.getpid()} STOP"
 
 
 @pytest.mark.parametrize(

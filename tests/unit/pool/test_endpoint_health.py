@@ -45,7 +45,7 @@ def lab(tmp_path, monkeypatch):
 
 async def test_a_drain_is_a_note_until_it_lasts_and_names_its_action(lab):
     assert await lab.sample(drains=0) == ([], [])
-    assert await lab.sample(drains=1, draining_seconds=19) == ([], [InOrder("miss", "earlier kvtierd")])
+    assert await lab.sample(drains=1, draining_seconds=19) == ([], [InOrder("miss", "another node")])
     lasting = {"drains": 1, "draining_seconds": LONG_DRAIN_SECONDS}
     assert await lab.sample(**lasting) == ([InOrder("missed", "restart endpoint")], [])
     lab.pool.drains = mock_of(PoolDrains, actions=["a purge"])

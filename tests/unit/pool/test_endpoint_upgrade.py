@@ -3,8 +3,8 @@
 import pytest
 
 from kvtierd import __version__
+from kvtierd.pool.endpoint_health import describe_outdated_endpoint
 from kvtierd.pool.endpoint_status import EndpointStatus
-from kvtierd.pool.endpoint_upgrade import describe_outdated_endpoint
 from tests.compat import plan_as_stored
 
 ENGINE = {
@@ -24,7 +24,9 @@ def plan():
 
 
 def describe(plan, *, keys_outlive_endpoint=True, **fields):
-    status = EndpointStatus.model_validate({"target": {"meta": "127.0.0.1:5001"}, "gate": {}} | fields)
+    status = EndpointStatus.model_validate(
+        {"target": {"meta": "127.0.0.1:5001"}, "version": "0.6.0"} | fields
+    )
     return describe_outdated_endpoint(status, plan, keys_outlive_endpoint=keys_outlive_endpoint)
 
 
@@ -35,12 +37,11 @@ def test_an_endpoint_of_this_version_gets_no_note(plan):
 @pytest.mark.parametrize(
     ("case", "release", "cost"),
     [
-        ({}, "kvtierd 0.4.0", "keeps its blocks"),
+        ({}, "kvtierd 0.6.0", "keeps its blocks"),
         ({"version": "99.0.0"}, "kvtierd 99.0.0", "keeps its blocks"),
-        ({"gate": None}, "a kvtierd before 0.4.0", "empties the pool"),
-        ({"keys_outlive_endpoint": False}, "kvtierd 0.4.0", "empties the pool"),
-        (FOLLOWER, "kvtierd 0.4.0", "drops the node's blocks and restarts kvtier-engine-e"),
-        ({"target": None}, "kvtierd 0.4.0", "wait until the cluster has a master"),
+        ({"keys_outlive_endpoint": False}, "kvtierd 0.6.0", "empties the pool"),
+        (FOLLOWER, "kvtierd 0.6.0", "drops the node's blocks and restarts kvtier-engine-e"),
+        ({"target": None}, "kvtierd 0.6.0", "wait until the cluster has a master"),
     ],
 )
 def test_the_note_names_the_release_the_command_and_the_cost(plan, case, release, cost):
@@ -52,4 +53,6 @@ def test_the_note_names_the_release_the_command_and_the_cost(plan, case, release
 
 def test_a_follower_without_providers_loses_no_block(plan):
     others = tuple(unit for unit in plan.units if not plan.pool.is_provider(unit))
-    assert "keeps its blocks" in describe(plan.model_copy(update={"units": others}), gate=None, **FOLLOWER)
+    assert "keeps its blocks" in describe(
+        plan.model_copy(update={"units": others}), keys_outlive_endpoint=False, **FOLLOWER
+    )

@@ -73,7 +73,9 @@ async def test_a_purge_does_without_the_endpoint_unless_the_keys_would_return(
 ):
     monkeypatch.setattr(MetaClient, "metrics_text", AsyncMock(return_value=""))
     down = AsyncMock(side_effect=EndpointError("no answer"))
-    tier = purging_keeper(tmp_path, mock_of(EndpointControl, status=down, quiesce=down), phase)
+    tier = purging_keeper(
+        tmp_path, mock_of(EndpointControl, status=down, quiesce=down, forget_keys=down), phase
+    )
     node = make_node(tmp_path, plan=NodePlan(node="n", series="A3", memcache_version="1.3.0"))
     set_settings(node, pool={"dram": 1 << 30, **pool_settings})
     with contextlib.nullcontext() if is_purged else pytest.raises(MemcacheError, match="restart endpoint"):

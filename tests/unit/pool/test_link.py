@@ -6,13 +6,14 @@ from kvtierd.daemon.report import partial_stop_problems
 from kvtierd.plan.units import META_ID
 from kvtierd.pool import link
 from kvtierd.pool.controller import PoolController
+from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.state_machine import PoolView
 from tests.support.mentions import Mentions
 from tests.support.mocks import mock_of
 from tests.support.node_lab import make_node, make_pool
 
 LOCAL = {"meta": "127.0.0.1:5001"}
-IGNORED = "127.0.0.1:5001 does not answer a handshake"
+IGNORED = "it is silent"
 
 
 class LinkLab:
@@ -27,7 +28,8 @@ class LinkLab:
         return self.answer
 
     async def run(self, seconds, error, target=LOCAL):
-        self.answer = {"target": target, "backend": {"reachable": error is None, "last_error": error}}
+        backend = {"reachable": error is None, "last_error": error, "handshake_timed_out": error == IGNORED}
+        self.answer = {"target": target, "backend": backend}
         await self.pool.refresh()
         self.now += seconds
         await self.pool.refresh()
@@ -78,3 +80,9 @@ async def test_a_replay_is_no_hang(lab):
     lab.pool.controller.is_busy = True
     await lab.run(40, IGNORED)
     assert lab.pool.ignored_handshakes_seconds == 0
+
+
+@pytest.mark.parametrize(("error", "is_hang"), [("does not answer a handshake", True), ("refuses", False)])
+def test_an_endpoint_of_0_6_0_tells_of_a_hang_only_in_words(error, is_hang):
+    answer = {"target": LOCAL, "backend": {"reachable": False, "last_error": f"127.0.0.1:5001 {error}"}}
+    assert EndpointStatus.model_validate(answer).meta_ignores_handshakes == is_hang

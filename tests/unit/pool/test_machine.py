@@ -461,14 +461,6 @@ def test_a_doubt_outlasts_a_failed_purge_a_new_daemon_and_an_endpoint_that_has_f
     assert again.sample() == ("serve",)
 
 
-def test_a_cut_through_an_endpoint_of_an_earlier_release_is_followed_by_a_purge():
-    story = Story()
-    story.sample(passes_outdated_lists=True)
-    story.sample(pool=pool({0: "provider", 1: "unknown"}))
-    assert story.sample(after=m.UNKNOWN_ROLE_SECONDS) == ("recover", "cut")
-    assert story.sample(after=m.CUT_PAUSE_SECONDS, pool=pool()) == ("purge",)
-
-
 @pytest.mark.parametrize("closed", [{"endpoint_mode": "recover"}, {"endpoint_admission": "survivors"}])
 def test_orphaned_keys_are_dropped_before_the_pool_opens(closed):
     story = Story()

@@ -20,7 +20,6 @@ from tests.support.mocks import mock_of
     [
         (NodeFacts("b", why_crash_purges=""), None),
         (NodeFacts("b", why_crash_purges="a reason"), "on b, a reason"),
-        (NodeFacts("b"), "b runs a kvtierd before 0.4.0"),
         (None, "b has not been heard from"),
     ],
 )

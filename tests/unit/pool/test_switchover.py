@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -86,9 +87,9 @@ async def test_a_doubtful_pool_is_neither_served_nor_called_clean(tmp_path, faul
     assert cluster.handover.clean_epoch == 0
 
 
-async def test_an_older_endpoint_drains_in_its_quiesce_and_holds_no_calls(tmp_path):
+async def test_after_a_failed_drain_the_quiesce_drains_and_no_calls_are_held(tmp_path):
     cluster = OldMaster(tmp_path)
-    del cluster.link.endpoint.status.return_value["drains"]
+    cluster.link.drains.take_step = AsyncMock(side_effect=ClusterError("no answer"))
     await cluster.verbs.switchover("b", 5.0)
     assert [call for call in cluster.calls if isinstance(call, str)] == [
         "check",
