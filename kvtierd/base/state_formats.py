@@ -7,6 +7,7 @@ readers can do without needs neither.
 from __future__ import annotations
 
 from kvtierd.base.migrations import migrate_plan, migrate_unit
+from kvtierd.base.migrations_rollout import migrate_changes, migrate_gateway_workers, migrate_restarts
 from kvtierd.base.state_file import StateFormat
 
 # In [paths] state
@@ -119,11 +120,13 @@ GATEWAY_WORKERS = StateFormat(
     "gateway-workers.json",
     holds="the engines that each node last reported for the gateway",
     when_lost="engines are listed again when their nodes have proven and reported them",
+    migrations=(migrate_gateway_workers,),
 )
 CHANGES = StateFormat(
     "changes.json",
     holds="what each unit has last served with, config file included, and the changes that have failed here and on peers",
     when_lost="what runs counts as good, and this node's failed changes hold no other engine back",
+    migrations=(migrate_changes,),
 )
 IDENTITIES = StateFormat(
     "identities.json",
@@ -152,6 +155,7 @@ RESTARTS = StateFormat(
     "restarts.json",
     holds="the automatic restarts of each unit, and whether an apply has restarts left",
     when_lost="the counts begin at 0, and remaining restarts wait for another apply",
+    migrations=(migrate_restarts,),
 )
 BOOT = StateFormat(
     "boot.json",

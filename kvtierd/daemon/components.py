@@ -156,7 +156,7 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             is_safeguard=True,
             topic=Topic.GATEWAY,
             problems=parts.gateway.problems,
-            notes=lambda: parts.gateway.notes,
+            notes=parts.gateway.notes,
             close=parts.gateway.close,
             close_stage=CloseStage.GATEWAY,
         ),
@@ -233,13 +233,6 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             notes=lambda: status.waiting_restart_notes(node, {META_ID, ENDPOINT_ID}),
             change_notes=lambda: status.waiting_restart_notes(node),
             cancel=parts.restarter.cancel,
-        ),
-        # The gateway again, since a restart may have asked for the turn of nodes before 0.5.0.
-        Component(
-            name="gateway-turn",
-            step=lambda _: parts.gateway.run_round(),
-            needs=("gateway",),
-            is_safeguard=True,
         ),
     ]
 

@@ -50,7 +50,6 @@ from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node import homes
 from kvtierd.node.access import HostAccess
 from kvtierd.node.apply import SettingsApplier
-from kvtierd.node.applying.restarts import queue_changed_restarts
 from kvtierd.node.gateway_keys import GatewayKeys
 from kvtierd.node.joining.cluster_entry import ClusterEntry
 from kvtierd.node.planning.inputs import SOCKET_NAME
@@ -85,7 +84,6 @@ from kvtierd.pool.monitor import PoolMonitor
 from kvtierd.pool.ssd.monitor import SsdMonitor
 from kvtierd.rollout.attempts import AttemptTracker
 from kvtierd.rollout.client_verdicts import ClientVerdicts
-from kvtierd.rollout.compat import LegacyTurns
 from kvtierd.rollout.edited_options import EditedOptions
 from kvtierd.rollout.engine_moves import EngineMoves
 from kvtierd.rollout.good_settings import SettingsHistory
@@ -205,9 +203,7 @@ class Wiring:
             units_to_retry=self.attempts.units_to_retry,
             preview_moves=self._preview_moves,
         )
-        self.restart_record = RestartRecord(
-            node, functools.partial(queue_changed_restarts, node), self.edits.reverted_engines
-        )
+        self.restart_record = RestartRecord(node, self.edits.reverted_engines)
         self.storage = StorageWatch(node)
         self.settings_watch = SettingsWatch(node)
         self.replanner = Replanner(node, applier, self.join_cluster)
@@ -237,7 +233,6 @@ class Wiring:
             self.attempts,
             self.changes,
             gateway,
-            LegacyTurns(node, gateway),
             is_connected=lambda view: pool.recovery.is_connected(view.id, view.instance),
             awaits_clients=self.verdicts.awaits_clients,
             over_budget=self._why_over_budget,

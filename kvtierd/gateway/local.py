@@ -15,6 +15,7 @@ from pydantic import TypeAdapter
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.files import is_file_up_to_date, write_even_if_full
 from kvtierd.base.foreign import DeadlineCalls, describe_exception
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.sanitize import sanitize
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import GATEWAY_WORKERS
@@ -22,7 +23,6 @@ from kvtierd.base.tasks import Job
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import KvtierError, StateError
 from kvtierd.gateway.client import GatewayError, list_workers, remove_worker
-from kvtierd.gateway.compat import restart_turn
 from kvtierd.gateway.placeholders import Placeholders
 from kvtierd.gateway.ranks import count_in_flight_by_engine, split_by_port
 from kvtierd.gateway.smg import SmgDriver
@@ -34,11 +34,14 @@ from kvtierd.plan.gateway import GatewayDriver, GatewayPlan, Worker, WorkerState
 from kvtierd.plan.network.addresses import allowed_engine_hosts
 from kvtierd.settings import GatewaySettings
 
-CLAIM_SECONDS = 15.0  # a node that is silent for this long loses its turn to restart
 # Below ``membership.CALL_SECONDS``: a peer's call waits while the gateway is asked.
 ASK_SECONDS = 1.5
 UNLISTED_SECONDS = 15.0  # by then a gateway has dropped a worker that has left its list
 MAX_REMOVALS = 8  # for each look at the gateway
+
+WORKERS_NOT_SAVED = ProblemKind(
+    "gateway.workers-not-saved", "The reports of the gateway's engines cannot be saved."
+)
 
 
 @functools.cache
@@ -63,10 +66,8 @@ class LocalGateway:
             node.state_dir / GATEWAY_WORKERS.name, GATEWAY_WORKERS, node.events.report_damaged_file
         )
         self._saved: dict[str, WorkerReport] | None = None
-        self.save_problem = ""
+        self.save_problem: Problem | None = None
         self._started_seconds = monotonic_seconds()
-        self._heard_seconds: dict[str, float] = {}
-        self._turn_holder = ""
         self._excluded: dict[str, str] = {}
         # When each id and each address left the list; infinite while it is in.
         self._left_seconds: dict[str, float] = {}
@@ -140,27 +141,18 @@ class LocalGateway:
     async def accept_report(self, sender: str, report: WorkerReport) -> Confirmation:
         """Stores a node's report, rewrites the worker file, and returns which of its workers the gateway routes to.
 
-        Also decides which node has the turn to restart, and removes workers that kvtierd did not list. A peer's
-        unchanged, confirmed report gets the last answer. A node without a gateway stores only its own report, and
-        answers "not running".
+        Also removes workers that kvtierd did not list. A peer's unchanged, confirmed report gets the last answer. A node
+        without a gateway stores only its own report, and answers "not running".
         """
         plan = self._plan
         if plan is None and sender != self.name:
             return Confirmation(running=False)
         if any(peer.witness and peer.name == sender for peer in self._node.settings.cluster.peers):
-            report = WorkerReport()  # it has no engine to list or to restart
+            report = WorkerReport()  # it has no engine to list
         self.reports[sender] = report
-        self._heard_seconds[sender] = monotonic_seconds()
         peers = {peer.name for peer in self._node.settings.cluster.peers} if plan is not None else set()
         for gone in self.reports.keys() - peers - {self.name, sender}:
             del self.reports[gone]
-        # A report that was restored from the file counts as heard at this daemon's start.
-        claims = {
-            name: last_report.restart
-            for name, last_report in self.reports.items()
-            if monotonic_seconds() - self._heard_seconds.get(name, self._started_seconds) < CLAIM_SECONDS
-        }
-        self._turn_holder = restart_turn(claims, self._turn_holder)
         if sender != self.name and self._is_confirmed(sender, report):
             # This node's own reports keep the answer recent, so the cost at rest is linear in the nodes.
             return self.confirmation_for(report)
@@ -188,7 +180,6 @@ class LocalGateway:
             routed={i: self._last_answer.routed[i] for i in ids if i in self._last_answer.routed},
             excluded={i: self._excluded[i] for i in ids if i in self._excluded},
             problem=self._write_problem or self._last_answer.problem,
-            turn=self._turn_holder,
             traffic=self.traffic,
         )
 
@@ -206,10 +197,13 @@ class LocalGateway:
                         self._file.write, {"nodes": _reports_adapter().dump_python(reports, mode="json")}
                     )
                     self._saved = reports
-                    self.save_problem = ""
+                    self.save_problem = None
                 except StateError as error:
-                    self.save_problem = (
-                        f"{error.message}: a restarted kvtierd will not know the gateway's workers"
+                    self.save_problem = WORKERS_NOT_SAVED(
+                        "a restarted kvtierd will not know the gateway's workers",
+                        cause=error.message_with_reason(),
+                        hint=error.hint or f"check the space and the mode of {self._node.state_dir}",
+                        subject=str(self._file.path),
                     )
 
     async def _write_workers(self, plan: GatewayPlan, reports: dict[str, WorkerReport]) -> None:

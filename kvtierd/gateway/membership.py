@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.foreign import describe_exception
 from kvtierd.base.http import fetch_text
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import spawn, suppress_and_log, survive_errors
 from kvtierd.base.wording import join_names
 from kvtierd.cluster.v1.peers_pb2 import Traffic
@@ -17,7 +18,6 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.drain import DRAIN_SECONDS, DrainResult, drain
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
 from kvtierd.errors import ClusterError
-from kvtierd.gateway.compat import RestartClaim
 from kvtierd.gateway.local import LocalGateway
 from kvtierd.gateway.ranks import list_rank_urls
 from kvtierd.gateway.wire import confirmation_from_wire, report_to_wire
@@ -39,12 +39,18 @@ CONFIRM_SECONDS = 5.0  # the longest that a step waits for the gateways
 CALL_SECONDS = 3.0
 REFRESH_SECONDS = 1.0
 POLL_SECONDS = 0.2
-# Also the pause between reports while this node claims a turn, so it must stay well below ``local.CLAIM_SECONDS``.
 RETRY_SECONDS = 1.0
 REPORT_SECONDS = 5.0  # at rest; longer with more than ten gateways
 UNUSABLE_SECONDS = 30.0  # longer than a gateway takes to start, or to move to another node
 PEER_SECONDS = 60.0  # how old a peer's list of engines may be
-_STATES_WITHOUT_PROBLEM = frozenset({UnitState.READY, UnitState.STOPPED})
+
+UNCONFIRMED = ProblemKind(
+    "gateway.unconfirmed", "A gateway does not say which engines it routes to.", is_cluster_wide=True
+)
+NOT_RUNNING = ProblemKind(
+    "gateway.not-running", "No gateway runs on the nodes that should have one.", is_cluster_wide=True
+)
+NO_ENGINES = ProblemKind("gateway.no-engines", "The engines are ready, but the gateway routes to none.")
 
 
 @dataclasses.dataclass(slots=True)
@@ -69,7 +75,6 @@ class GatewayMembership:
 
     Attributes:
         local: The gateway's side on this node.
-        claim: To the turn of nodes before 0.5.0; see ``rollout.compat``. ``run_round`` sends it.
         retired_names: The served names that an operator has given up on this node. The reports carry them.
     """
 
@@ -91,9 +96,6 @@ class GatewayMembership:
         self._entries: dict[str, EngineEntry] = {}
         self._changed_seconds: dict[str, float] = {}  # by unit: when it last went in or out
         self.retired_names: tuple[str, ...] = ()
-        self.claim: RestartClaim = ""
-        self._reported_claim: RestartClaim = ""  # as of the last round
-        self._claimed_seconds = 0.0  # while there is a claim: the time of the round that made it
         # ``run_round`` adds each recipient with its task, and only that task removes it.
         self._recipients: dict[str, _Recipient] = {}
         self._withdrawn: list[tuple[str, str]] = []  # instances, once for each step that withdraws them
@@ -101,7 +103,7 @@ class GatewayMembership:
         self._drain_tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  # by instance
         self._gateway_pid: int | None = None  # on this node, in the last round
         self._closed = False
-        self._unusable_reason = ""  # why no gateway can serve a client
+        self._unusable: Problem | None = None  # why no gateway can serve a client
         self._usable_seconds = monotonic_seconds()
 
     @property
@@ -119,20 +121,16 @@ class GatewayMembership:
         now = monotonic_seconds()
         if self._closed or (plan is None and not self._recipients):
             return
-        self._unusable_reason = self._why_unusable(plan) if plan is not None else ""
-        if not self._unusable_reason:
+        self._unusable = self._find_unusable(plan) if plan is not None else None
+        if self._unusable is None:
             self._usable_seconds = now
         before = self._entries
-        claim = self._reported_claim
         self._held_back = set()
         self._entries = self._next_entries(plan) if plan is not None else {}
-        self._reported_claim = self.claim
         for unit, entry in self._entries.items():
             old = before.get(unit)
             if old is None or (old.worker, old.listing) != (entry.worker, entry.listing):
                 self._changed_seconds[unit] = now
-        if not claim:
-            self._claimed_seconds = now
         running = {entry.run_id for entry in self._entries.values() if entry.worker is not None}
         # A finished drain is kept while its instance runs: it tells ``drain_before_stop`` that the stop may go ahead.
         self._drain_tasks = {
@@ -144,10 +142,7 @@ class GatewayMembership:
         # The placeholders end with the gateway, and this node's report has the list written again.
         earlier_gateway_pid = self._gateway_pid
         self._gateway_pid = self.local.pid
-        if (before, claim) != (
-            self._entries,
-            self._reported_claim,
-        ) or earlier_gateway_pid != self._gateway_pid:
+        if before != self._entries or earlier_gateway_pid != self._gateway_pid:
             for recipient in self._recipients.values():
                 recipient.wake.set()
 
@@ -175,9 +170,14 @@ class GatewayMembership:
                 draining=(view.id, view.instance) in self._withdrawn,
                 unfit="its hits are being proved" if view.id in self._held_back else self._unfit(view.id),
                 suspect=self._suspect(view.id),
+                is_headless=self._is_headless(view.id),
             )
             for view in views
         }
+
+    def _is_headless(self, unit: str) -> bool:
+        spec = self._node.plan.unit(unit) if self._node.plan else None
+        return spec is not None and spec.talk is not None and not spec.talk.base_url
 
     def _planned_worker(self, plan: GatewayPlan, view: UnitView) -> Worker | str:
         """Returns the worker that the engine's current instance would be listed as, or why it cannot be listed."""
@@ -202,9 +202,9 @@ class GatewayMembership:
             # answer to this one must not count as confirming it.
             recipient.wake.clear()
             asked_seconds = monotonic_seconds()
-            report = WorkerReport(tuple(self._entries.values()), self._reported_claim, self.retired_names)
+            report = WorkerReport(tuple(self._entries.values()), self.retired_names)
             answer = await self._send_report(name, report)
-            if (answer.turn, answer.routed.keys()) != (recipient.answer.turn, recipient.answer.routed.keys()):
+            if answer.routed.keys() != recipient.answer.routed.keys():
                 self._node.supervisor.wake()
             recipient.answer = answer
             recipient.asked_seconds = asked_seconds
@@ -217,12 +217,12 @@ class GatewayMembership:
         del self._recipients[name]
 
     def _seconds_to_next_report(self, answer: Confirmation) -> float:
-        """Returns the pause, which is shorter during an unconfirmed change, a claim or a problem."""
+        """Returns the pause, which is shorter during an unconfirmed change or a problem."""
         unconfirmed = [unit for unit, entry in self._entries.items() if not answer.confirms(entry)]
         awaits_launcher = self._gateway_pid is not None and self.local.placeholders.awaits_launcher
         if awaits_launcher or any(map(self._has_changed_recently, unconfirmed)):
             return POLL_SECONDS
-        if unconfirmed or self._reported_claim or answer.problem:
+        if unconfirmed or answer.problem:
             return RETRY_SECONDS
         return REPORT_SECONDS * max(1.0, len(self._recipients) / 10)
 
@@ -273,7 +273,7 @@ class GatewayMembership:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        report = WorkerReport(tuple(self._entries.values()), retired_names=self.retired_names)
+        report = WorkerReport(tuple(self._entries.values()), self.retired_names)
         with suppress_and_log("send the last report to the gateways", TimeoutError):
             async with asyncio.timeout(RETRY_SECONDS):
                 await asyncio.gather(*(self._send_report(name, report) for name in self._recipients))
@@ -328,23 +328,6 @@ class GatewayMembership:
             and self._nodes_yet_to_confirm(unit)
         )
 
-    def why_not_our_turn(self) -> str | None:
-        """Returns a reason while another node has the turn to restart, or no answer is as new as this node's claim.
-
-        The first gateway's node that answers decides; if none answers, or outside a cluster, returns ``None``.
-        """
-        if not self._node.membership.is_clustered:
-            return None
-        for name, gateway in self._gateway_recipients().items():
-            # An answer from before this node's claim may name a turn that has passed to another node since.
-            if not self._reported_claim or gateway.asked_seconds < self._claimed_seconds:
-                return f"{name} is being asked whether another node restarts an engine"
-            if turn := gateway.answer.turn:
-                return (
-                    None if turn == self.local.name else f"{turn} restarts an engine behind the same gateway"
-                )
-        return None
-
     # -- orderly stops
 
     @contextlib.contextmanager
@@ -382,7 +365,7 @@ class GatewayMembership:
         if missing:
             node.events.add(
                 "warning",
-                "gateway.unconfirmed",
+                UNCONFIRMED.code,
                 f"the gateway on {', '.join(missing)} has not confirmed within {CONFIRM_SECONDS:g} s that this engine"
                 " is out; it is drained all the same",
                 unit=unit,
@@ -506,51 +489,55 @@ class GatewayMembership:
             return [worker for worker in status.workers if worker.state != "in"]
         return [worker for worker in status.workers if (worker.node, worker.unit) == (self.local.name, unit)]
 
-    @property
     def notes(self) -> list[str]:
-        """A note if the gateway's launcher is too old to own the placeholders' ports; else empty.
-
-        It advises a stop and a start, since ``restart`` replaces only the launcher's child.
-        """
-        if not self.local.placeholders.launcher_is_old:
+        """Returns a note if an operator has stopped this node's gateway, and no other runs."""
+        plan = self._plan
+        own_gateway = self._node.view(plan.unit or "") if plan is not None else None
+        if plan is None or own_gateway is None or own_gateway.state is not UnitState.STOPPED:
             return []
-        note = (
-            "the gateway's launcher is from a kvtierd before 0.4.0, so another process could take a placeholder's port"
-            " while the daemon is down. Run kvtierctl stop gateway-main, then kvtierctl start gateway-main;"
-            " clients cannot connect in between"
-        )
-        return [note]
+        if self._node.is_stopped or any(r.answer.running for r in self._gateway_recipients().values()):
+            return []
+        nodes = join_names(sorted(plan.nodes))
+        return [f"the gateway on {nodes} is stopped, so no client is served; kvtierctl start gateway"]
 
-    def problems(self) -> list[str]:
-        """Returns messages on gateways that have long failed to confirm or to serve, and on a failure to save reports."""
-        problems = [
-            f"the gateway on {name} does not confirm its workers: {gateway.answer.problem}"
-            for name, gateway in self._gateway_recipients().items()
-            if gateway.answer.problem and monotonic_seconds() - gateway.answered_seconds > 3 * CONFIRM_SECONDS
-        ]
-        if self._unusable_reason and monotonic_seconds() - self._usable_seconds >= UNUSABLE_SECONDS:
-            problems.append(self._unusable_reason)
-        return [*problems, self.local.save_problem] if self.local.save_problem else problems
+    def problems(self) -> Iterator[Problem]:
+        """Yields the gateways that have long failed to confirm or to serve, and a failure to save the reports."""
+        now = monotonic_seconds()
+        for name, gateway in self._gateway_recipients().items():
+            if gateway.answer.problem and now - gateway.answered_seconds > 3 * CONFIRM_SECONDS:
+                yield UNCONFIRMED(
+                    f"the gateway on {name} does not confirm its workers",
+                    cause=gateway.answer.problem,
+                    hint=f"run kvtierctl status and kvtierctl logs gateway on {name}",
+                    subject=name,
+                )
+        if self._unusable is not None and now - self._usable_seconds >= UNUSABLE_SECONDS:
+            yield self._unusable
+        if self.local.save_problem is not None:
+            yield self.local.save_problem
 
-    def _why_unusable(self, plan: GatewayPlan) -> str:
-        """Returns why no gateway can serve a client; "" if one can, or if a start or a unit's own problem explains it."""
+    def _find_unusable(self, plan: GatewayPlan) -> Problem | None:
+        """Returns why no gateway can serve a client, unless a start, a stop or a unit's own problem explains it."""
         node = self._node
         answers = [gateway.answer for gateway in self._gateway_recipients().values()]
+        if not answers or any(answer.problem for answer in answers) or node.is_stopped:
+            return None
+        is_running = any(answer.running for answer in answers)
         own_gateway = node.view(plan.unit or "")
-        has_own_problem = own_gateway is not None and own_gateway.state not in _STATES_WITHOUT_PROBLEM
-        if not answers or any(answer.problem for answer in answers) or has_own_problem or node.is_stopped:
-            return ""
-        nodes = join_names(sorted(plan.nodes))
-        if not any(answer.running for answer in answers):
-            if own_gateway is not None:
-                return f"the gateway on {nodes} is stopped, so no client is served; kvtierctl start gateway"
-            return (
-                f"no gateway runs on {nodes}, so no client is served; kvtierctl rollback on the node whose"
-                " [gateway] nodes has changed, or else kvtierctl start gateway there"
+        if own_gateway is None and not is_running:
+            return NOT_RUNNING(
+                f"no gateway runs on {join_names(sorted(plan.nodes))}, so no client is served",
+                hint="kvtierctl rollback on the node whose [gateway] nodes has changed,"
+                " or else kvtierctl start gateway there",
             )
-        if own_gateway is None or self.local.routed or not self._are_engines_settled():
-            return ""
-        return f"the gateway on {self.local.name} routes to no engine; kvtierctl why gateway says what is missing"
+        is_ready = is_running and own_gateway is not None and own_gateway.state is UnitState.READY
+        if not is_ready or self.local.routed or not self._are_engines_settled():
+            return None
+        return NO_ENGINES(
+            f"the gateway on {self.local.name} routes to no engine",
+            hint="kvtierctl why gateway says what is missing",
+            unit=plan.unit or "",
+        )
 
     def _are_engines_settled(self) -> bool:
         """Returns whether all local engines are ready and all engines of peers serve."""

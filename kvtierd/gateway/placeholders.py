@@ -4,8 +4,7 @@ A gateway answers 404 for a model without workers, which clients take as final. 
 health check, so each placeholder is a small server on loopback that does, and refuses every request.
 
 Whoever has a listed port gets prompts and the clients' key, and the list outlasts a crash of the daemon. So the servers run
-in the gateway's launcher. The daemon runs them only for a gateway that cannot: a plugin's, or one that 0.3.0 or an earlier
-release has started.
+in the gateway's launcher. The daemon runs them only for a plugin's gateway, which has no launcher.
 """
 
 from __future__ import annotations
@@ -34,12 +33,10 @@ class Placeholders:
 
     Attributes:
         awaits_launcher: A placeholder is missing because the launcher has only just been started.
-        launcher_is_old: The running launcher cannot run the servers; ``None`` until a launcher has been asked.
     """
 
     def __init__(self) -> None:
         self.awaits_launcher = False
-        self.launcher_is_old: bool | None = None
         self._own_servers = PlaceholderServers()
         self._launcher_pid: int | None = None  # for which ``_workers`` were opened
         self._workers: dict[str, Worker] = {}  # by served name
@@ -65,9 +62,6 @@ class Placeholders:
         if launcher_pid != self._launcher_pid:
             self._launcher_pid = launcher_pid
             self._workers = {}  # their ports were freed when the last launcher ended
-            self.launcher_is_old = None
-        if launcher is not None and self.launcher_is_old is None:
-            await self._probe_launcher(launcher)
         self._engines = engines
         without_engine = known - {engine.served_name for engine in engines}
         not_taken_over = (known & self._listed) - self._names_with_routed_engine()
@@ -117,20 +111,6 @@ class Placeholders:
     def _names_with_routed_engine(self) -> set[str]:
         return {engine.served_name for engine in self._engines if engine.id in self._routable}
 
-    async def _probe_launcher(self, launcher: UnitView) -> None:
-        """Sets ``launcher_is_old`` by asking for no placeholders. Does nothing until the launcher has started."""
-        if launcher.pid is None or not launcher.started:
-            return
-        with suppress_and_log("probe the gateway's launcher", OSError):  # the next list tries again
-            try:
-                await _ask_for_ports(launcher.pid, [])
-            except ConnectionRefusedError:
-                self.launcher_is_old = True
-            except TimeoutError:  # the socket exists, and later lists must not wait for a frozen launcher
-                self.launcher_is_old = False
-            else:
-                self.launcher_is_old = False
-
     async def _open_servers(self, names: list[str], launcher: UnitView | None) -> dict[str, int]:
         """Opens placeholder servers in the launcher, or in the daemon if the gateway cannot.
 
@@ -141,20 +121,11 @@ class Placeholders:
         if launcher.pid is None:
             return {}
         try:
-            answer = await _ask_for_ports(launcher.pid, names)
+            async with asyncio.timeout(LAUNCHER_SECONDS):
+                answer = await ask_main_process(launcher.pid, "placeholders", names, MAX_ANSWER_BYTES)
         except ConnectionRefusedError:
-            # A launcher opens that socket before its gateway answers. One that has started without it is an older one.
-            return await self._own_servers.open(names) if launcher.started else {}
+            return {}
         return TypeAdapter(dict[str, int]).validate_json(answer)
-
-
-async def _ask_for_ports(launcher_pid: int, names: list[str]) -> bytes:
-    """Asks the launcher to open placeholders for the names, and returns its JSON answer with their ports.
-
-    Raises ``TimeoutError`` after ``LAUNCHER_SECONDS``.
-    """
-    async with asyncio.timeout(LAUNCHER_SECONDS):
-        return await ask_main_process(launcher_pid, "placeholders", names, MAX_ANSWER_BYTES)
 
 
 def _placeholder_worker(name: str, port: int) -> Worker:

@@ -7,7 +7,7 @@ starts a second child and, once that accepts connections, lets the first finish 
 SMG neither inherits a socket nor sets SO_REUSEPORT, and it listens before it knows its workers. So a child starts it on
 temporary loopback ports, waits for the workers, and then swaps the shared sockets in.
 
-This runs in the gateway's interpreter, which need not have kvtierd. After an upgrade an older main process starts this
+This runs in the gateway's interpreter, which need not have kvtierd. After an upgrade the running main process starts this
 file as its child, so the child's arguments and the use of its channel must stay compatible.
 """
 
@@ -162,7 +162,7 @@ class Launcher:
     def __init__(self, argv: list[str]) -> None:
         self._addresses = _read_addresses(argv[-1])
         servers = _load_sibling("placeholder_servers").PlaceholderServers()
-        # Before the gateway can answer: kvtierd takes one that runs without this socket for an older release's.
+        # Before the gateway can answer, so that a gateway that is ready can have its placeholders.
         placeholders = _serve_placeholders(_open_control_socket("placeholders"), servers)
         threading.Thread(target=asyncio.run, args=(placeholders,), daemon=True).start()
         self._listeners = [_listen(*address) for address in self._addresses]

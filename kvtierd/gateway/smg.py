@@ -170,7 +170,7 @@ def _router_options(context: GatewayContext) -> dict[str, Any]:
         "server_key_path": settings.tls_key_file,
         "policy": settings.policy,
         "routing_key_override": settings.sticky_sessions,
-        # For SGLang. It is left out while off, or the upgrade from 0.5 would restart the gateway.
+        # For SGLang. It is left out while off, so that the digest of a running gateway stays the same.
         **({"dp_aware": True} if settings.route_to_ranks else {}),
         "pd_disaggregation": context.disaggregated,
         "enable_igw": True,  # discovery requires it

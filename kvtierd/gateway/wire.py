@@ -14,7 +14,6 @@ from kvtierd.cluster.peers.wire import (
     validate_traffic,
 )
 from kvtierd.cluster.v1 import peers_pb2 as pb
-from kvtierd.gateway.compat import RestartClaim
 from kvtierd.gateway.workers import (
     Confirmation,
     EngineCount,
@@ -32,11 +31,8 @@ MAX_RANK_PORTS = 256  # of one engine on one host
 
 def report_to_wire(report: WorkerReport) -> pb.ReportWorkersRequest:
     """Converts a report, with only its first ``MAX_ENGINES`` engines. Reasons and retired names are sanitized."""
-    request = pb.ReportWorkersRequest(
-        restart=report.restart, retired_names=map(sanitize_line, report.retired_names)
-    )
-    # The receiver refuses a whole message with more than ``MAX_ENGINES`` or ``MAX_COUNTS``, so senders cut the lists. A
-    # peer of an older release applies its own limits.
+    request = pb.ReportWorkersRequest(retired_names=map(sanitize_line, report.retired_names))
+    # The receiver refuses a whole message with more than ``MAX_ENGINES`` or ``MAX_COUNTS``, so senders cut the lists.
     for entry in report.engines[:MAX_ENGINES]:
         wire = request.engines.add(
             unit=entry.unit,
@@ -45,6 +41,7 @@ def report_to_wire(report: WorkerReport) -> pb.ReportWorkersRequest:
             reason=sanitize_line(entry.reason),
             served_name=entry.served_name,
             role=entry.role,
+            is_headless=entry.is_headless,
         )
         if (worker := entry.worker) is not None:
             wire.id = worker.id
@@ -76,13 +73,14 @@ def report_from_wire(request: pb.ReportWorkersRequest) -> WorkerReport:
             validate_text("reason", wire.reason),
             validate_text("served_name", wire.served_name),
             validate_text("role", wire.role),
+            wire.is_headless,
         )
         for wire in validate_count("engines", request.engines, MAX_ENGINES)
     )
     retired_names = tuple(
         validate_text("name", name) for name in validate_count("names", request.retired_names, MAX_MODELS)
     )
-    return WorkerReport(engines, _require_literal("restart", request.restart, RestartClaim), retired_names)
+    return WorkerReport(engines, retired_names)
 
 
 def confirmation_to_wire(answer: Confirmation) -> pb.ReportWorkersReply:
@@ -92,7 +90,6 @@ def confirmation_to_wire(answer: Confirmation) -> pb.ReportWorkersReply:
         excluded={worker: sanitize_line(why) for worker, why in answer.excluded.items()},
         running=answer.running,
         problem=sanitize_line(answer.problem),
-        turn=answer.turn,
         counts=[count._asdict() for count in answer.counts[:MAX_COUNTS]],
         traffic=answer.traffic,
     )
@@ -111,9 +108,8 @@ def confirmation_from_wire(reply: pb.ReportWorkersReply) -> Confirmation:
         for count in validate_count("counts", reply.counts, MAX_COUNTS)
     )
     problem = validate_text("problem", reply.problem)
-    turn = validate_text("turn", reply.turn)
     traffic = validate_traffic(reply.traffic) if reply.HasField("traffic") else None
-    return Confirmation(dict(reply.routed), excluded, reply.running, problem, turn, counts, traffic)
+    return Confirmation(dict(reply.routed), excluded, reply.running, problem, counts, traffic)
 
 
 def _worker_from_wire(wire: pb.ReportedEngine, sender: str) -> Worker:

@@ -1,4 +1,4 @@
-"""Decides which engines a gateway lists, and which node may restart one. Pure: no I/O, no clock.
+"""Decides which engines a gateway lists. Pure: no I/O, no clock.
 
 Each node reports its own engines; a gateway's list is made from the last report of every node.
 """
@@ -11,9 +11,7 @@ import re
 from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from kvtierd.base.wording import HEADLESS_PART
 from kvtierd.cluster.v1.peers_pb2 import Traffic
-from kvtierd.gateway.compat import RestartClaim
 from kvtierd.plan.gateway import Worker
 from kvtierd.plan.gateways.launch import describe_weights_mismatch
 from kvtierd.plan.network.addresses import MAX_PORT, canonical_host
@@ -35,6 +33,7 @@ class EngineEntry:
         listing: "fallback": it may still answer, and is listed only while no healthy engine has its model and role.
         reason: Why it is not "in".
         served_name, role: Those of its worker, also while it has none; "" if it is to have none.
+        is_headless: It is a part of an engine whose HTTP API is on another node.
     """
 
     unit: str
@@ -44,6 +43,7 @@ class EngineEntry:
     reason: str = ""
     served_name: str = ""
     role: str = ""
+    is_headless: bool = False
 
     @property
     def run_id(self) -> tuple[str, str]:
@@ -53,10 +53,9 @@ class EngineEntry:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class WorkerReport:
-    """A node's engines, whether it wants to restart one or is doing so, and the names that were given up there."""
+    """A node's engines, and the names that were given up there."""
 
     engines: tuple[EngineEntry, ...] = ()
-    restart: RestartClaim = ""
     retired_names: tuple[str, ...] = ()
 
 
@@ -76,7 +75,7 @@ def count_engines(reports: Iterable[WorkerReport], routed: Container[str]) -> tu
     """
     groups: dict[tuple[str, str], list[bool]] = {}
     for entry in (entry for report in reports for entry in report.engines):
-        if entry.reason == HEADLESS_PART:
+        if entry.is_headless:
             continue
         is_in = entry.worker is not None and entry.listing != "out" and entry.worker.id in routed
         role = entry.worker.role if entry.worker is not None else entry.role
@@ -93,7 +92,6 @@ class Confirmation:
         excluded: By id, why a worker that its node offers is not listed.
         running: Whether a gateway runs there. One that starts later reads the current list.
         problem: Why it is unknown what the gateway routes to.
-        turn: The node that may restart an engine now.
         counts: The engines of all nodes.
         traffic: The gateway's clients.
     """
@@ -102,7 +100,6 @@ class Confirmation:
     excluded: Mapping[str, str] = dataclasses.field(default_factory=dict)
     running: bool = True
     problem: str = ""
-    turn: str = ""
     counts: tuple[EngineCount, ...] = ()
     traffic: Traffic | None = None
 
@@ -126,6 +123,7 @@ def next_engine_entry(
     draining: bool = False,
     unfit: str = "",
     suspect: str = "",
+    is_headless: bool = False,
 ) -> EngineEntry:
     """Returns an engine's entry for the next report: its worker, its listing, and why it is not "in".
 
@@ -140,10 +138,7 @@ def next_engine_entry(
     # A run that was listed keeps its worker, since a new plan does not move it.
     worker = before.worker or planned
     if isinstance(worker, str):
-        return EngineEntry(view.id, before.instance, reason=worker)
-    if isinstance(planned, Worker) and not worker.served_name and planned.model == worker.model:
-        # An earlier release has listed it.
-        worker = worker.model_copy(update={"served_name": planned.served_name})
+        return EngineEntry(view.id, before.instance, reason=worker, is_headless=is_headless)
     why_unfit = unfit or ("it is being drained" if draining else "")
     listing, reason = _next_listing(view, before, now_unix_seconds, unfit=why_unfit, suspect=suspect)
     has_been_listed = before.worker is not None or listing == "in"
@@ -234,8 +229,6 @@ def choose_workers(
     for node, entry in ((node, entry) for node, report in reports.items() for entry in report.engines):
         if (worker := entry.worker) is None or entry.listing == "out":
             continue
-        if node != here and not is_well_formed(worker, node):
-            continue  # saved by an earlier release; the id may be another node's
         why = None if node == here else _why_not_list_peer_worker(worker, node, here, peer_hosts)
         is_prefill_or_decode = worker.role != "both"
         if why is not None:
@@ -267,7 +260,7 @@ def choose_workers(
 
 
 def _served_names_by_id(workers: Sequence[Worker]) -> dict[str, str]:
-    """Returns each worker's served name by id. A node before 0.3 reports none, so that of the same model is taken."""
+    """Returns each worker's served name by id. One whose driver names none gets that of the same model."""
     by_model = {worker.model: worker.served_name for worker in workers if worker.served_name}
     return {worker.id: worker.served_name or by_model.get(worker.model, "") for worker in workers}
 

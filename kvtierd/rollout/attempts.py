@@ -20,7 +20,6 @@ from kvtierd.node.state import Node
 from kvtierd.node.stores.identities import IdentityStore
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.rollout import halts
-from kvtierd.rollout.compat import add_option_file, lacks_option_file
 from kvtierd.rollout.decision import OtherParts, RolloutInputs
 from kvtierd.rollout.edits import settings_id
 from kvtierd.rollout.records import RolloutRecord, UnitRolloutRecord, attempt_with, is_same_try
@@ -127,7 +126,6 @@ class AttemptTracker:
         """Returns the heartbeat's facts with this node's attempts and engines added."""
         return dataclasses.replace(
             facts,
-            takes_turns=True,
             attempts=self.record.own_attempts,
             disproved_attempts=self.record.disproved,
             replicas=tuple(self._own_replicas()),
@@ -291,13 +289,7 @@ class AttemptTracker:
     def _read_other_parts(self, unit: str) -> OtherParts:
         """Returns what the peers' last reports of the engine's other parts mean for this part's revision."""
         nodes = self._nodes_of(unit)
-        if len(nodes) <= 1:
-            return OtherParts.FOLLOW
-        # However old the report is: a node of an earlier release will choose alone when it returns.
-        last_facts = self._node.membership.peer_facts(math.inf)
-        if any(not last_facts[name].takes_turns for name in nodes if name in last_facts):
-            return OtherParts.CHOOSE_ALONE
-        if nodes[0] == self._node.name:
+        if len(nodes) <= 1 or nodes[0] == self._node.name:
             return OtherParts.FOLLOW
         facts = self._node.membership.peer_facts(SILENT_SECONDS).get(nodes[0])
         if facts is None:
@@ -483,8 +475,6 @@ class AttemptTracker:
         if view.serving and view.instance not in {record.good_instance, record.last_instance}:
             self._record_serving(spec, view)
             return
-        if view.serving:
-            self._complete_old_record(spec.id, record)
         attempt = record.attempt
         if attempt is None or attempt.stage not in TURN_STAGES:
             return
@@ -504,24 +494,13 @@ class AttemptTracker:
             return Absence.GONE
         return Absence.STOPPED if view.state is UnitState.STOPPED else Absence.NONE
 
-    def _complete_old_record(self, unit: str, record: UnitRolloutRecord) -> None:
-        """Adds the present ``config`` file to a good revision of 0.4.0, in the background.
-
-        A later edit of the file is then noticed.
-        """
-        good = record.good
-        planned = self.planned_revision(unit)
-        if good is not None and planned is not None and lacks_option_file(good, planned):
-            job = self._recording_jobs.setdefault(unit, Job(f"record what {unit} runs with"))
-            job.start(add_option_file, record, good, planned)
-
     def _record_serving(self, spec: UnitSpec, view: UnitView) -> None:
         """Records a new run as ready. If the start was not recorded, a job first reads the revision."""
         record = self.record.get_or_add(spec.id)
         if record.starting is not None:
             self._record_ready(spec.id, record.starting, view.instance)
             return
-        # Its start was not recorded: it was alone, or an earlier release started it.
+        # Its start was not recorded: it was alone, or the record is lost.
         revision = self.planned_revision(spec.id)
         if revision is None:
             return

@@ -37,7 +37,7 @@ class BootRecord:
     def has_started_since_boot(self) -> bool:
         stored = self._load()
         if stored is None:
-            return (self._runtime / LOCK_NAME).exists()  # all that a daemon before 0.5.0 leaves
+            return (self._runtime / LOCK_NAME).exists()  # the record is lost, but a daemon leaves this too
         # The runtime directory may be on a disk, and outlast a reboot.
         return stored.boot_id == kernel_boot_id()
 

@@ -1,7 +1,7 @@
 """Decides what happens next with a restart, and which revision a start gets. Pure: no I/O, no clock, no state.
 
-``next_step`` has the reasons for which a restart waits, in their order. Three come in as callbacks of ``NodeConditions``:
-the budgets (``policy.limits``), the engine's other parts and the like (``daemon.wiring``), and ``compat``.
+``next_step`` has the reasons for which a restart waits, in their order. Two come in as callbacks of ``NodeConditions``:
+the budgets (``policy.limits``), and the engine's other parts and the like (``daemon.wiring``).
 The daemon asks anew in each round and after a drain; the policy asks before it proposes a restart; ``apply`` asks
 ``why_halted``.
 """
@@ -50,7 +50,7 @@ class OtherParts(enum.Enum):
     HEAD_UNDECIDED = enum.auto()
     HEAD_RUNS_PLANNED = enum.auto()
     HEAD_RUNS_OLD = enum.auto()
-    CHOOSE_ALONE = enum.auto()  # the head's node is silent, or a node has a release before 0.5.0
+    CHOOSE_ALONE = enum.auto()  # the head's node is silent
 
     @property
     def may_take_change(self) -> bool:
@@ -106,7 +106,6 @@ class NodeConditions:
         over_budget: Returns why the budgets allow no such restart, or "".
         other_reason: Returns why the engine's other parts or new place, a joining rank or a safeguard defer a restart.
         waiters: Returns the engines that wait for a unit to release its ports or devices.
-        earlier_releases: Returns what a restart must wait for among nodes before 0.5.0, if it has the turn.
     """
 
     units: Units
@@ -117,7 +116,6 @@ class NodeConditions:
     over_budget: Callable[[Restart], str] = lambda _: ""
     other_reason: Callable[[Restart], str | None] = lambda _: None
     waiters: Callable[[str], Collection[str]] = lambda _: ()
-    earlier_releases: Callable[[Restart], str | None] = lambda _: None
 
 
 class BeginRestart(NamedTuple):
@@ -174,8 +172,6 @@ def next_step(restart: Restart, rollout: RolloutInputs | None, node: NodeConditi
         return KeepWaiting(WaitReason.TURN if _is_anything_under_way(node) else WaitReason.OBSTACLE, why)
     if rollout is not None and stage is not None and _needs_turn(unit, rollout, stage):
         return _step_to_turn(rollout, stage)
-    if why_not_yet := node.earlier_releases(restart):
-        return KeepWaiting(WaitReason.EARLIER_RELEASE, why_not_yet)
     return BeginRestart(stage)
 
 

@@ -82,7 +82,7 @@ class SettingsHistory(Record):
         voters: Those that the daemon goes by.
         weights_ids: By unit, ``LoadedContents.weights_id`` of its last start, even if that has failed.
         recent: The last settings that were applied, the newest last. Settings that were only reloaded are not
-            among them while a unit waits for its restart. Empty from a daemon before 0.5.
+            among them while a unit waits for its restart.
         already_down: The units that went down under good settings, and have not been ready since.
     """
 

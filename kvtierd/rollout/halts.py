@@ -27,7 +27,7 @@ def repeats_attempt(change: Change, attempt: Attempt) -> bool:
     if attempt.values:
         brings_some = not attempt.values.keys().isdisjoint(change.values)
         return brings_some and has_values(change.target, attempt.values)
-    # No setting explains the attempt, or a node before 0.5.0 has made it.
+    # No setting explains the attempt, or its values were not recorded.
     is_mended = bool(attempt.serves_with) and attempt.serves_with == change.fingerprint
     is_telling = bool(attempt.change) or attempt.stage != Stage.TAKEN_BACK
     return attempt.change == change.fingerprint and is_telling and not is_mended

@@ -28,10 +28,8 @@ class UnitRolloutRecord(BaseModel):
         failed: The attempts that have failed.
         last_change: The change that has led to ``good``, until clients have been served with it or turned away.
         clients_instance: The last run that was seen to serve clients.
-        held: By the id of another unit's failure, the revision that it has last halted. This is how 0.4.0 keeps a halt.
         applied: The ``edits.settings_id`` that an operator has asked for, until the unit serves with the planned revision.
         edit: What its last start has brought or left out without being asked for.
-        served, first_values: What 0.4.0 and 0.5.0 have stored for their rules of halts. It is only kept for a downgrade.
     """
 
     good: Revision | None = None
@@ -44,11 +42,8 @@ class UnitRolloutRecord(BaseModel):
     failed: list[Attempt] = Field(default_factory=list)
     last_change: Attempt | None = None
     clients_instance: str | None = None
-    held: dict[str, str] = Field(default_factory=dict)
     applied: str = ""
     edit: UnappliedEdit | None = None
-    served: list[str] = Field(default_factory=list)
-    first_values: dict[str, dict[str, str]] = Field(default_factory=dict)
 
     @property
     def attempts(self) -> list[Attempt]:
@@ -110,12 +105,6 @@ class UnitRolloutRecord(BaseModel):
     def change_to(self, revision: Revision) -> Change | None:
         """Returns the change from the last good revision; ``None`` if nothing differs or the unit never served."""
         return change_between(self.good, revision) if self.good else None
-
-    def record_halt(self, change: Change, halting: list[Attempt]) -> None:
-        """Stores ``held``, so that the halt outlasts a downgrade to 0.4.0."""
-        # While the failed unit is down, 0.4.0 halts every change that has no entry here. An entry would end the halt after
-        # a downgrade: that release may plan another revision from the same settings, and would take it for a correction.
-        self.held = {failure.id: change.revision for failure in halting if failure.stage != Stage.FAILED}
 
     def record_attempt(self, attempt: Attempt) -> None:
         """Makes this the open attempt, unless the unit is still loading the change of an earlier attempt.
@@ -237,11 +226,6 @@ class UnitRolloutRecord(BaseModel):
             self.edit = None
         self.starting = None
 
-    def replace_good(self, good: Revision, completed: Revision) -> None:
-        """Replaces the good revision by a fuller record of it, unless another one has served meanwhile."""
-        if self.good is good:
-            self.good = completed
-
     def record_removal(self) -> UnitRolloutRecord:
         """Fails a begun attempt, marks all failures as taken back, and returns a new record of only those.
 
@@ -303,7 +287,7 @@ class RolloutRecord(BaseModel):
     """The content of ``changes.json``.
 
     Attributes:
-        engines: By unit; from 0.5.0 also the pool holders and the MetaService.
+        engines: By unit, also for the pool holders and the MetaService.
         peers: Each other node's attempts as it has last reported them.
         disproved: The ids of the last failures with whose values some unit has served.
     """

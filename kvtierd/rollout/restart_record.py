@@ -39,33 +39,24 @@ class _StoredRestarts(Record):
     Attributes:
         automatic: By unit, the restarts that no operator asked for.
         applying: The digests of the plan that an apply is putting into force; empty if none is.
-        units: The units that this apply restarts. Only 0.4.0 reads them.
-        requests: Those of operators and of an apply; ``None`` before 0.5.0. Automatic ones are asked for again.
+        requests: Those of operators and of an apply. Automatic ones are asked for again.
     """
 
     automatic: dict[str, int]
     applying: tuple[str, ...]
-    units: tuple[str, ...] = ()
-    requests: tuple[_StoredRequest, ...] | None = None
+    requests: tuple[_StoredRequest, ...]
 
 
 class RestartRecord:
     """Saves the restart requests and counts, and resumes the last daemon's requests. Lasts until a reboot.
 
     Args:
-        restart_changed: Queues the restarts that ``apply`` makes for a plan.
         reverted_engines: Returns the engines that have gone back from an edit, which an apply would bring again.
     """
 
-    def __init__(
-        self,
-        node: Node,
-        restart_changed: Callable[[NodePlan], None],
-        reverted_engines: Callable[[], set[str]] = set,
-    ) -> None:
+    def __init__(self, node: Node, reverted_engines: Callable[[], set[str]] = set) -> None:
         self._reverted_engines = reverted_engines
         self._node = node
-        self._restart_changed = restart_changed
         self._file = StateFile(node.runtime_dir / RESTARTS.name, RESTARTS, node.events.report_damaged_file)
         self._saved = self._file.load(
             _StoredRestarts.from_stored, _StoredRestarts(automatic={}, applying=(), requests=())
@@ -97,18 +88,15 @@ class RestartRecord:
         node = self._node
         lasting = [r for r in node.restarts.pending() if not r.is_automatic and not r.successor]
         requests = [_stored_request(restart) for restart in lasting]
-        units = sorted({restart.unit for restart in lasting if restart.requester == "settings"})
-        digests = self._unit_digests(node.plan) if units and node.plan is not None else ()
+        is_applying = any(restart.requester == "settings" for restart in lasting)
+        digests = self._unit_digests(node.plan) if is_applying and node.plan is not None else ()
         if (interrupted := self._interrupted) is not None:
             if not requests:
                 return
-            requests += interrupted.requests or ()
+            requests += interrupted.requests
             digests = digests or interrupted.applying
         stored = _StoredRestarts(
-            automatic=self.automatic_restarts(),
-            applying=digests,
-            units=tuple(units),
-            requests=tuple(requests),
+            automatic=self.automatic_restarts(), applying=digests, requests=tuple(requests)
         )
         if stored != self._saved:
             # The status reports a full directory.
@@ -120,17 +108,11 @@ class RestartRecord:
         """Queues the last daemon's requests again, except for stopped units and settings edited since the apply."""
         node = self._node
         # Settings that were edited meanwhile have not been applied by anybody. The other units' restarts go on.
-        is_same_plan = interrupted.applying == self._unit_digests(plan)
         unedited_units = {unit.id for unit in plan.units if unit.digest in interrupted.applying}
-        has_restarts_left = interrupted.requests is not None and not unedited_units.isdisjoint(
-            interrupted.units
-        )
-        if is_same_plan or has_restarts_left:
+        if any(r.requester == "settings" and r.unit in unedited_units for r in interrupted.requests):
             node.events.add("info", "daemon.apply-resumed", "the restarts that the last apply had left go on")
-        if interrupted.requests is None and is_same_plan:
-            self._restart_changed(plan)
         asked_again = {(restart.unit, restart.requester) for restart in node.restarts.pending()}
-        for request in interrupted.requests or ():
+        for request in interrupted.requests:
             view = node.view(request.unit)
             is_outdated = request.requester == "settings" and request.unit not in unedited_units
             if view is None or view.state is UnitState.STOPPED or is_outdated:

@@ -39,7 +39,7 @@ class Contents(Record):
     Attributes:
         real_paths: Where each path of its weights led.
         weights, image: Their ids; "" if it has none, or ``UNREADABLE``.
-        options: A hash of each option in its ``config`` file; ``None`` without such a file, and before 0.5.0.
+        options: A hash of each option in its ``config`` file; ``None`` if no such file was read.
         option_text: That file's text.
     """
 
@@ -85,7 +85,7 @@ class Revision(Record):
     def id(self) -> str:
         """A hash of the specification's digest and the contents, which can be compared only on one node.
 
-        The hash lacks the options, so that 0.4.0 computes the same.
+        It lacks the options, which ``change_between`` compares one by one. Stored attempts carry it, so it must not change.
         """
         return short_hash(self.spec.digest, self.contents.model_dump(exclude={"options", "option_text"}))
 

@@ -35,15 +35,12 @@ async def with_contents(revision: Revision, identities: IdentityStore) -> Revisi
             sampled = await identities.sample(revision.weights, revision.spec.user)
             weights = sampled.weights or UNREADABLE
     image = await _image_id(revision, revision.image)
-    contents = Contents(real_paths=real_paths, weights=weights, image=image)
-    return await with_options(revision.model_copy(update={"contents": contents}))
-
-
-async def with_options(revision: Revision) -> Revision:
-    """Returns the revision with the text and hashed options that its ``config`` file has now."""
     text = await _read_option_text(revision)
-    read = {"options": await _hash_options(text), "option_text": text or ""}
-    return revision.model_copy(update={"contents": revision.contents.model_copy(update=read)})
+    options = await _hash_options(text)
+    contents = Contents(
+        real_paths=real_paths, weights=weights, image=image, options=options, option_text=text or ""
+    )
+    return revision.model_copy(update={"contents": contents})
 
 
 async def can_start_again(revision: Revision, plan: NodePlan, identities: IdentityStore) -> bool:

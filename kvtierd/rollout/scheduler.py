@@ -11,7 +11,6 @@ from kvtierd.node.restart_queue import Restart, RestartTarget, WaitReason
 from kvtierd.node.state import Node
 from kvtierd.rollout import outcomes, turn
 from kvtierd.rollout.attempts import AttemptTracker
-from kvtierd.rollout.compat import LegacyTurns
 from kvtierd.rollout.decision import (
     ASKING_REASON,
     AskForTurn,
@@ -21,7 +20,6 @@ from kvtierd.rollout.decision import (
     RolloutInputs,
     Routing,
     Step,
-    halting_failures,
     next_step,
     why_halted,
 )
@@ -51,7 +49,6 @@ class RestartScheduler:
         attempts: AttemptTracker,
         changes: PendingChanges,
         routing: Routing,
-        earlier_releases: LegacyTurns,
         *,
         is_connected: Callable[[UnitView], bool | None] = lambda _: None,
         awaits_clients: Callable[[str], bool] = lambda _: False,
@@ -63,7 +60,6 @@ class RestartScheduler:
         self._attempts = attempts
         self._changes = changes
         self._routing = routing
-        self._earlier_releases = earlier_releases
         self._is_connected = is_connected
         self._awaits_clients = awaits_clients
         self._over_budget = over_budget
@@ -100,11 +96,10 @@ class RestartScheduler:
             if isinstance(step, AskForTurn):
                 step = BeginRestart(step.stage)  # there is nobody else to ask
             if isinstance(step, KeepWaiting):
-                self._keep_waiting(restart, step, rollout)
+                self._keep_waiting(restart, step)
             elif self._begin(restart, step.stage, rollout):
                 yield restart
         self._release_unused_turns(wants_turn)
-        self._earlier_releases.run_round()
         self._attempts.publish()
         self._poll_peers()
 
@@ -135,13 +130,12 @@ class RestartScheduler:
     def why_wait(self, restart: Restart) -> str | None:
         """Returns why a request, which need not be queued, could not begin soon; else ``None``.
 
-        Changes nothing. A halted change and the turns of nodes before 0.5.0 are not considered.
+        Changes nothing. A halted change is not considered.
         """
         if self._node.view(restart.unit) is None:
             return None
         step = next_step(restart, self._attempts.collect_inputs(restart.unit, None), self._conditions())
-        is_held = isinstance(step, KeepWaiting) and step.waits_for is not WaitReason.EARLIER_RELEASE
-        return step.why if isinstance(step, KeepWaiting) and is_held else None
+        return step.why if isinstance(step, KeepWaiting) else None
 
     def _decide(self, restart: Restart) -> tuple[Step, RolloutInputs | None]:
         """Returns the request's next step, and the inputs of that decision (``None`` until they are read)."""
@@ -159,7 +153,6 @@ class RestartScheduler:
             over_budget=self._over_budget,
             other_reason=self._other_reason,
             waiters=self._waiters,
-            earlier_releases=self._earlier_releases.why_wait,
         )
 
     # -- the requests
@@ -184,17 +177,13 @@ class RestartScheduler:
             awaits_clients=self._awaits_clients(unit),
         )
 
-    def _keep_waiting(
-        self, restart: Restart, step: KeepWaiting, rollout: RolloutInputs | None = None
-    ) -> None:
-        """Makes the request wait for the step's reason. A halt is recorded, and a new halt adds an event."""
+    def _keep_waiting(self, restart: Restart, step: KeepWaiting) -> None:
+        """Makes the request wait for the step's reason. A new halt adds an event."""
         if step.waits_for is WaitReason.READING and restart.is_held_by_failure:
             return  # it stays halted until the new plan has been read
         if step.waits_for is WaitReason.HALT and restart.waits_for is not WaitReason.HALT:
             text = f"its restart waits: {step.why}"
             self._node.events.add("warning", "engine.change-halted", text, unit=restart.unit)
-        if rollout is not None and rollout.change is not None and step.waits_for is WaitReason.HALT:
-            rollout.record.record_halt(rollout.change, halting_failures(rollout))
         restart.mark_waiting(step.waits_for, step.why, step.advice)
 
     def _begin(self, restart: Restart, stage: Stage | None, rollout: RolloutInputs | None) -> bool:
@@ -279,12 +268,7 @@ class RestartScheduler:
     def _release_unused_turns(self, wants_turn: set[str]) -> None:
         """Drops the open attempts that no restart or coming start uses, except for the units in ``wants_turn``."""
         node = self._node
-        users = [
-            r
-            for r in node.restarts.pending()
-            if r.state == "running" or r.waits_for is WaitReason.EARLIER_RELEASE
-        ]
-        in_use = wants_turn | {restart.unit for restart in users}
+        in_use = wants_turn | {r.unit for r in node.restarts.pending() if r.state == "running"}
         for unit, record in self._attempts.record.engines.items():
             if record.attempt is None or record.begun or unit in in_use:
                 continue

@@ -16,7 +16,6 @@ from kvtierd.rollout.attempts import AttemptTracker
 from kvtierd.rollout.decision import (
     RolloutInputs,
     awaits_head,
-    halting_failures,
     why_edit_is_left_out,
     why_start_keeps_revision,
 )
@@ -181,7 +180,7 @@ class RevisionSelector:
     async def _negotiate_change(self, spec: UnitSpec, change: Change) -> str:
         """Announces the change to the peers, and returns why this start must leave it out, or "".
 
-        A follower first waits for its head. A halt is recorded.
+        A follower first waits for its head.
         """
         attempts = self._attempts
         record = attempts.record.get_or_add(spec.id)
@@ -191,11 +190,7 @@ class RevisionSelector:
             record.record_attempt(attempts.make_attempt(spec.id, Stage.ASKS, change))
         if spec.kind != "meta":  # after a failover, the whole pool would wait for the lost master's answer
             await attempts.exchange_with_peers()
-        rollout = attempts.collect_inputs(spec.id, change)
-        why = self._why_keep_revision(rollout)
-        if why:
-            record.record_halt(change, halting_failures(rollout))
-        return why
+        return self._why_keep_revision(attempts.collect_inputs(spec.id, change))
 
     async def _wait_for_head(self, unit: str, change: Change) -> None:
         """Polls the peers until the engine's head has chosen its revision, for ``HEAD_WAIT_SECONDS`` at most."""

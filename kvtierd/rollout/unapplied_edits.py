@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.wording import join_names, unit_name
 from kvtierd.cluster.peers.facts import Attempt
 from kvtierd.node.state import Node
@@ -22,6 +23,10 @@ from kvtierd.rollout.turn import Stage
 from kvtierd.units.lifecycle import without_advice
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
+
+EDIT_FAILED = ProblemKind(
+    "engine.unapplied-edit-failed", "An engine has failed on an edit that nobody applied."
+)
 
 
 class UnappliedEdits:
@@ -83,7 +88,7 @@ class UnappliedEdits:
             return
         edit = record.edit
         if edit is None or edit.change != change.fingerprint:
-            # Without a record of the edit, a release before 0.5.0 has made the last start, perhaps for an apply.
+            # The last start has tried this change, and no edit is recorded: an apply may have asked for it.
             is_of_unknown_origin = edit is None and record.tried_change == change
             edit = None if is_of_unknown_origin else find_edit(good, revision, change)
         record.record_edit(edit)
@@ -94,8 +99,8 @@ class UnappliedEdits:
         """Returns the engines that have gone back to their old revision, and whose failed edit is still planned."""
         return {unit for unit, record, _ in self._failed_edits() if record.runs_old}
 
-    def problems(self) -> list[str]:
-        """Returns a line with the file and the ways out for each failed edit, unless the engine's restart is halted."""
+    def problems(self) -> list[Problem]:
+        """Returns a problem with the file and the ways out for each failed edit, unless the engine's restart is halted."""
         # Halted restarts are problems already.
         halted = {restart.unit for restart in self._node.restarts.halted_requests()}
         failed = [each for each in self._failed_edits() if each[0] not in halted]
@@ -151,8 +156,8 @@ class UnappliedEdits:
         failures = [each for each in reported if each.unit == revision.spec.id and each.stage == Stage.FAILED]
         return next((failure for failure in failures if halts.repeats_attempt(change, failure)), None)
 
-    def _describe_failed_edit(self, unit: str, record: UnitRolloutRecord, edit: UnappliedEdit) -> str:
-        """Returns the problem's line: what was edited in which file, the failure, and the remedies."""
+    def _describe_failed_edit(self, unit: str, record: UnitRolloutRecord, edit: UnappliedEdit) -> Problem:
+        """Returns what was edited in which file, the failure, and the remedies."""
         places = []
         ways_back = []
         if edit.settings:
@@ -169,7 +174,9 @@ class UnappliedEdits:
             outcome = (
                 f", and does not go back by itself, which would undo the change of {join_names(edit.secrets)}"
             )
-        return (
-            f"{unit_name(unit)} has failed on an edit that nobody applied{outcome}: {' and '.join(places)}"
-            f" ({edit.failure}); {ways_out}"
+        return EDIT_FAILED(
+            f"{unit_name(unit)} has failed on an edit that nobody applied{outcome}",
+            cause=f"{' and '.join(places)} ({edit.failure})",
+            hint=ways_out,
+            unit=unit,
         )

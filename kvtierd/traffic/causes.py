@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import shlex
 
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.wording import join_names, unit_name
 from kvtierd.traffic.counts import OVERLOAD, SERVER_FAILURES, UNKNOWN_FAILURE
 from kvtierd.traffic.outage import ServiceRecord
 
+OUTAGE = ProblemKind("clients.outage", "The clients of a model are not served.", is_cluster_wide=True)
+
 
 def describe_gateway_outage(
     record: ServiceRecord, gateway_node: str, *, engines: int, can_serve: bool, missing_role: str = ""
-) -> str:
+) -> Problem:
     """Describes an outage that a gateway has seen. ``engines`` counts those of the model, ready or not."""
     nodes = join_names(record.changed_nodes)
     rollback = f"kvtierctl rollback on {nodes}"
@@ -42,10 +45,10 @@ def describe_gateway_outage(
             if nodes
             else f"kvtierctl logs gateway on {gateway_node} has them"
         )
-    return f"{_what_clients_get(record)}: {cause}; {advice}"
+    return OUTAGE(_what_clients_get(record), cause=cause, hint=advice, subject=record.model)
 
 
-def describe_engine_outage(record: ServiceRecord, unit: str, served_name: str, *, is_ready: bool) -> str:
+def describe_engine_outage(record: ServiceRecord, unit: str, served_name: str, *, is_ready: bool) -> Problem:
     """Describes an outage that one of this node's engines has seen.
 
     ``served_name`` is what the engine serves now. Without ``is_ready``, the text only says that the engine is starting.
@@ -62,12 +65,13 @@ def describe_engine_outage(record: ServiceRecord, unit: str, served_name: str, *
     else:
         cause = "it is ready, but fails its requests"
         advice = f"kvtierctl logs {name} says why"
-    return f"{_what_clients_get(record)} from {name}: {cause}; {advice}"
+    message = f"{_what_clients_get(record)} from {name}"
+    return OUTAGE(message, cause=cause, hint=advice, unit=unit, subject=record.model)
 
 
 def describe_lost_address(
     model: str, url: str, *, is_gateway: bool, is_starting: bool, gateway_url: str = ""
-) -> str:
+) -> Problem:
     """Describes a gateway or an engine that was removed while it served clients.
 
     With ``is_starting``, the text tells of the new start instead, without ``url``. ``gateway_url`` is where this
@@ -77,14 +81,21 @@ def describe_lost_address(
         return _describe_still_starting(model, "the gateway" if is_gateway else "its engine")
     what = "the gateway" if is_gateway else "its last engine"
     fate = f"has moved to {gateway_url}" if is_gateway and gateway_url else "was removed"
-    return (
-        f"clients of {model} cannot connect: {what} at {url} {fate} while in use;"
-        f" kvtierctl rollback; {_retire_advice(model)}"
+    return OUTAGE(
+        f"clients of {model} cannot connect",
+        cause=f"{what} at {url} {fate} while in use",
+        hint=f"kvtierctl rollback; {_retire_advice(model)}",
+        subject=model,
     )
 
 
-def _describe_still_starting(model: str, what: str = "its engine") -> str:
-    return f"clients of {model} are not served yet: {what} is being started again; kvtierctl status --watch"
+def _describe_still_starting(model: str, what: str = "its engine") -> Problem:
+    return OUTAGE(
+        f"clients of {model} are not served yet",
+        cause=f"{what} is being started again",
+        hint="kvtierctl status --watch",
+        subject=model,
+    )
 
 
 def _what_clients_get(record: ServiceRecord) -> str:

@@ -7,6 +7,7 @@ from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.traffic import causes
 from kvtierd.traffic.counts import WINDOW_SECONDS, RecentCounts, counter_increase, engine_responses
+from kvtierd.traffic.figures import add_outage
 from kvtierd.traffic.outage import OutageWatch, ServiceRecord
 
 
@@ -63,10 +64,10 @@ class EngineTraffic:
                 row.ttft_counts.extend(first_tokens[bound] for bound in bounds)
         record = watch.record
         if record.failure:
-            traffic.outages.add(
-                model=record.model,
+            add_outage(
+                traffic,
                 failure=record.failure,
-                text=causes.describe_engine_outage(record, self.unit, self.model, is_ready=watch.is_ready),
+                problem=causes.describe_engine_outage(record, self.unit, self.model, is_ready=watch.is_ready),
                 changed_nodes=record.blamed_nodes,
                 change_age_seconds=max(0.0, now_unix_seconds - record.changed_unix_seconds),
                 is_current=watch.has_failing_clients(now_seconds),

@@ -6,11 +6,14 @@ import collections
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
+from kvtierd.base.problems import Problem
 from kvtierd.cluster.peers.events import sanitize_line
+from kvtierd.cluster.peers.summary import problem_from_wire, problem_to_wire
 from kvtierd.cluster.peers.wire import MAX_CHANGED_NODES, MAX_MODELS
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.observe.quantiles import quantile
+from kvtierd.traffic.causes import OUTAGE
 from kvtierd.traffic.counts import FAILURES, NO_MODEL, Responses
 
 MAX_NAME_CHARS = 256
@@ -88,6 +91,34 @@ def _add_ttft(row: pb.ModelTraffic, parts: Sequence[Traffic.Model]) -> None:
         row.MergeFrom(
             pb.ModelTraffic(ttft_p50_seconds=median_seconds, ttft_p95_seconds=quantile(buckets, 0.95))
         )
+
+
+def add_outage(
+    traffic: Traffic,
+    *,
+    problem: Problem,
+    failure: str = "",
+    changed_nodes: Iterable[str],
+    change_age_seconds: float,
+    is_current: bool,
+) -> None:
+    """Appends the outage of the model that is the problem's subject. peers.proto explains the fields."""
+    traffic.outages.add(
+        model=problem.subject,
+        failure=failure,
+        text=problem.text,
+        problem=problem_to_wire(problem),
+        changed_nodes=changed_nodes,
+        change_age_seconds=change_age_seconds,
+        is_current=is_current,
+    )
+
+
+def problem_of(outage: Traffic.Outage) -> Problem:
+    """Returns the outage's record. One that came without a record has its whole text as the message."""
+    if outage.HasField("problem"):
+        return problem_from_wire(outage.problem)
+    return OUTAGE(outage.text, subject=outage.model)
 
 
 def truncate_traffic(traffic: Traffic) -> Traffic:

@@ -21,6 +21,7 @@ from kvtierd.traffic.counts import (
     Responses,
     responses_by_model,
 )
+from kvtierd.traffic.figures import add_outage
 from kvtierd.traffic.outage import QUIET_SECONDS, OutageWatch, ServiceRecord
 
 
@@ -181,10 +182,10 @@ class GatewayTraffic:
                 continue
             # Nobody is to blame for the time that the only engine takes to load.
             is_loading = engines.engines > 0 and not engines.can_serve
-            traffic.outages.add(
-                model=model,
+            add_outage(
+                traffic,
                 failure=record.failure,
-                text=causes.describe_gateway_outage(
+                problem=causes.describe_gateway_outage(
                     record,
                     self._node,
                     engines=engines.engines,

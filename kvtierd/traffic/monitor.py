@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
+from kvtierd.base.problems import Problem
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import TRAFFIC
 from kvtierd.base.tasks import Job, suppress_and_log, write_in_thread
@@ -22,7 +23,7 @@ from kvtierd.plan.record import Record
 from kvtierd.traffic import causes
 from kvtierd.traffic.counts import SERVED, SERVER_FAILURES, count_in_classes
 from kvtierd.traffic.engine_source import EngineTraffic
-from kvtierd.traffic.figures import model_rows, truncate_traffic
+from kvtierd.traffic.figures import add_outage, model_rows, problem_of, truncate_traffic
 from kvtierd.traffic.gateway_source import GatewayTraffic, can_replace, engines_by_model
 from kvtierd.traffic.outage import FORGET_SECONDS, ServiceRecord
 from kvtierd.units.unit_state import UnitState
@@ -33,7 +34,6 @@ SAVE_SECONDS: Final = 5.0
 PEER_SECONDS: Final = 60.0  # how old a peer's list of engines may be
 RETIRED_SECONDS: Final = 86400.0  # a rename may wait long for its turn
 MIN_REQUESTS_IN_USE: Final = 2  # in a minute; a single one may be kvtierd's own probe
-ROLES: Final = ("both", "prefill", "decode")
 
 
 class _LostAddress(Record):
@@ -256,7 +256,7 @@ class TrafficMonitor:
         own = [*self.engine_figures().outages, *(self._gateway.local.traffic or Traffic()).outages]
         texts = {outage.model: outage.text for outage in reversed(own) if outage.is_current}
         for model in texts.keys() - self._reported:
-            self._node.events.add("error", "clients.outage", texts[model])
+            self._node.events.add("error", causes.OUTAGE.code, texts[model])
         for model in self._reported - texts.keys():
             self._node.events.add(
                 "info", "clients.outage-over", f"the outage of {model or 'the gateway'} is over"
@@ -293,9 +293,9 @@ class TrafficMonitor:
             if self._is_replaced(lost):
                 continue
             is_starting = self._is_replacement_planned(lost)
-            traffic.outages.add(
-                model=lost.model,
-                text=causes.describe_lost_address(
+            add_outage(
+                traffic,
+                problem=causes.describe_lost_address(
                     lost.model,
                     lost.url,
                     is_gateway=lost.is_gateway,
@@ -328,9 +328,9 @@ class TrafficMonitor:
             by_model.setdefault(outage.model, outage)
         return list(by_model.values())
 
-    def problems(self) -> list[str]:
-        """Returns the text of each outage whose clients still fail."""
-        return [outage.text for outage in self.outages() if outage.is_current]
+    def problems(self) -> list[Problem]:
+        """Returns each outage whose clients still fail."""
+        return [problem_of(outage) for outage in self.outages() if outage.is_current]
 
     def engine_of(self, unit: str) -> EngineTraffic | None:
         return next((source for source in self._engines.values() if source.unit == unit), None)
@@ -366,16 +366,13 @@ class TrafficMonitor:
     def _roles_elsewhere(self, name: str, *, only_serving: bool = False) -> set[str]:
         """Returns the roles in which engines of other nodes serve this name.
 
-        With a gateway, only routed engines count. Without one, loading engines count too unless ``only_serving`` is
-        set, and a peer before 0.5.0 that has engines counts for all roles.
+        With a gateway, only routed engines count. Without one, loading engines count too unless ``only_serving`` is set.
         """
         node = self._node
         if node.plan is not None and node.plan.gateway is not None:
             workers = [worker for worker in self._gateway.all_workers() if worker.node != node.name]
             return {worker.role for worker in workers if (worker.model, worker.state) == (name, "in")}
         peers = node.membership.peer_facts(PEER_SECONDS).values()
-        if any(facts.engine_keys and not facts.takes_turns for facts in peers):
-            return set(ROLES)  # a node before 0.5.0 does not say what its engines serve
         replicas = [replica for facts in peers for replica in facts.replicas if replica.served_name == name]
         return {replica.role for replica in replicas if replica.serving or not only_serving}
 

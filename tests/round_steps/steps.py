@@ -56,7 +56,7 @@ TEST_OF_STEP = {
     "restart-record": _ROUND + "test_the_next_daemon_shows_the_restarts_of_the_last_one",
     "pending-changes": _HALT,
     "restarter": _ROUND + "test_a_queued_restart_replaces_the_process",
-    "gateway-turn": _ROUND + "test_a_restart_asks_for_the_turn_of_an_earlier_release_without_waiting_for_another_round",
+
     "policy": _HEALING,
     "exporter": _ROUND + "test_metrics_are_served",
 }  # fmt: skip

@@ -5,7 +5,6 @@ from types import SimpleNamespace
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.stores.identities import IdentityStore
 from kvtierd.rollout.attempts import AttemptTracker
-from kvtierd.rollout.compat import LegacyTurns
 from kvtierd.rollout.pending_changes import PendingChanges
 from kvtierd.rollout.scheduler import RestartScheduler
 from kvtierd.rollout.starts import RevisionSelector
@@ -23,8 +22,7 @@ class SchedulerLab:
         self.attempts = AttemptTracker(node, identities, is_suspect)
         self.changes = PendingChanges(node, self.attempts, identities)
         self.starts = RevisionSelector(node, self.attempts, identities, UnappliedEdits(node, self.attempts))
-        earlier = LegacyTurns(node, gateway)
-        self.scheduler = RestartScheduler(node, self.attempts, self.changes, gateway, earlier, **options)
+        self.scheduler = RestartScheduler(node, self.attempts, self.changes, gateway, **options)
 
     def step(self):
         """Returns the requests that begin."""

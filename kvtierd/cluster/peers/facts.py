@@ -179,7 +179,6 @@ class Attempt:
     values: Mapping[str, str] = dataclasses.field(default_factory=dict)
     turns_clients_away: bool = False
     absence: str = ""
-    earlier_values: Mapping[str, str] = dataclasses.field(default_factory=dict)  # kept as 0.5.0 stored them
 
 
 class Replica(NamedTuple):
@@ -228,11 +227,11 @@ class NodeFacts:
     Attributes:
         hash_seed: PYTHONHASHSEED that its engines get. With another one the same prompt has other keys.
         world_size: How many ranks it expects in the pool.
-        max_rank_bytes: How much memory it allows a rank; 0 from a node before 0.3.
+        max_rank_bytes: How much memory it allows a rank.
         members_run, meta_runs: Whether a member of the pool is running there now, and whether a MetaService is.
         farewell: A ``ShutdownNotice`` once its kvtierd has been told to stop, else "".
         settings_digest: Of the settings that must agree.
-        shared_settings: Their values as JSON, by ``[section] key``; empty from a node before 0.3.
+        shared_settings: Their values as JSON, by ``[section] key``.
         role, epoch, master: Its leadership state.
         uptime_seconds: Of its kvtierd.
         endpoint_life: Instance id of the MetaService that its endpoint reaches; "" for none.
@@ -243,8 +242,7 @@ class NodeFacts:
         linked_ranks: The ranks that reach the MetaService through its endpoint, also those of other programs.
         engines: Its engines that use the pool.
         busy_groups: Groups of engines in which its policy does something disruptive now; "*": in the whole pool.
-        why_crash_purges: "" if it lets the pool keep its blocks through a crash; ``None`` from a node before 0.4.
-        takes_turns: It announces each planned stop in ``attempts``; a node before 0.5 announces only changes.
+        why_crash_purges: "" if it lets the pool keep its blocks through a crash.
         disproved_attempts: The ids of failed attempts with whose values a unit has served.
         follower_halts: By unit, why the change of a multi-host engine's follower on this node is halted.
         ports: For the peers' packet filters; ``None`` until it has looked.
@@ -279,7 +277,6 @@ class NodeFacts:
     incidents: tuple[Incident, ...] = ()
     attempts: tuple[Attempt, ...] = ()
     why_crash_purges: str | None = None
-    takes_turns: bool = False
     disproved_attempts: tuple[str, ...] = ()
     replicas: tuple[Replica, ...] = ()
     linked_ranks: tuple[int, ...] = ()
@@ -291,7 +288,7 @@ class NodeFacts:
 def describe_mismatches(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> tuple[str, ...]:
     """Returns a line for each mismatch between two nodes, worst first. Unknown values are not compared.
 
-    The pool's ceilings count only if neither node can still adopt the other's.
+    The pool's ceilings count only if members run on both nodes. Any other node adopts its peers' ceilings.
 
     ``in_version``: whether different versions of kvtierd count as one.
     """
@@ -310,7 +307,7 @@ def describe_mismatches(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool 
         ),
         ("version", in_version and mine.version, theirs.version, "fine during an upgrade, not for long"),
     ):
-        if name in CEILINGS and not (_has_fixed_ceilings(mine) and _has_fixed_ceilings(theirs)):
+        if name in CEILINGS and not (mine.members_run and theirs.members_run):
             continue
         if name == "settings_digest" and _differing_settings(mine, theirs) == [UNSHARED_SETTING]:
             continue
@@ -318,15 +315,6 @@ def describe_mismatches(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool 
             by_key = _describe_differing_settings(mine, theirs) if name == "settings_digest" else []
             mismatches += by_key or [f"{name} is {theirs_is} there and {mine_is} here: {matters}"]
     return tuple(mismatches)
-
-
-def _has_fixed_ceilings(facts: NodeFacts) -> bool:
-    """Returns whether a pool member is running on the node now, or the node is older than 0.3.
-
-    Any other node adopts its peers' ceilings.
-    """
-    # Only releases from 0.3 on report ``max_rank_bytes``.
-    return facts.members_run or not facts.max_rank_bytes
 
 
 def _differing_settings(mine: NodeFacts, theirs: NodeFacts) -> list[str]:

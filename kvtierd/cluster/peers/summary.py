@@ -1,4 +1,4 @@
-"""Puts problems into a node's summary within the protocol's limits, and takes them out."""
+"""Converts the problems of a node's summary and outages to and from protobuf, within the protocol's limits."""
 
 from __future__ import annotations
 
@@ -15,17 +15,23 @@ MAX_LINE_CHARS = 500
 def add_problems(summary: pb.NodeSummary, problems: Iterable[Problem]) -> None:
     """Appends problems to a summary, each text as one short line. The caller keeps to ``MAX_PROBLEMS``."""
     for problem in problems:
-        texts = {name: to_short_line(getattr(problem, name)) for name in PROBLEM_TEXTS}
-        summary.problems.add(**texts, is_cluster_wide=problem.is_cluster_wide)
+        summary.problems.append(problem_to_wire(problem))
         summary.problem_lines.append(to_short_line(problem.text))
 
 
 def problems_of(summary: pb.NodeSummary) -> list[Problem]:
     """Returns a summary's problems as records."""
-    return [
-        Problem(**{name: getattr(wire, name) for name in PROBLEM_TEXTS}, is_cluster_wide=wire.is_cluster_wide)
-        for wire in summary.problems
-    ]
+    return [problem_from_wire(wire) for wire in summary.problems]
+
+
+def problem_to_wire(problem: Problem) -> pb.NodeSummary.Problem:
+    texts = {name: to_short_line(getattr(problem, name)) for name in PROBLEM_TEXTS}
+    return pb.NodeSummary.Problem(**texts, is_cluster_wide=problem.is_cluster_wide)
+
+
+def problem_from_wire(wire: pb.NodeSummary.Problem) -> Problem:
+    texts = {name: getattr(wire, name) for name in PROBLEM_TEXTS}
+    return Problem(**texts, is_cluster_wide=wire.is_cluster_wide)
 
 
 def to_short_line(text: str) -> str:

@@ -86,6 +86,8 @@ SILENCE_SECONDS = 50.0  # after this the stream is given up
 PEER_PROBLEM = ProblemKind(
     "cluster.peer-problem", "A node of the previous release reports a problem without a code."
 )
+# Nothing here reads these. Without them, 0.6.0 would take this node for one that restarts engines without the turn.
+_CONSTANT_FACTS: Mapping[str, Any] = {"takes_turns": True}
 PROBLEM_TEXTS = ("code", "message", "cause", "hint", "unit", "subject")
 
 
@@ -343,7 +345,6 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         farewell=facts.farewell,
         why_crash_purges=facts.why_crash_purges,
         attempts=[_attempt_to_wire(attempt) for attempt in facts.attempts],
-        takes_turns=facts.takes_turns,
         disproved_attempts=facts.disproved_attempts,
         replicas=[pb.Replica(**replica._asdict()) for replica in facts.replicas[:MAX_ENGINES]],
         linked_ranks=facts.linked_ranks[:MAX_RANKS],
@@ -351,6 +352,7 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
             unit: why[:MAX_TEXT_CHARS] for unit, why in list(facts.follower_halts.items())[:MAX_ENGINES]
         },
         incidents=[_incident_to_wire(incident) for incident in facts.incidents],
+        **_CONSTANT_FACTS,
     )
 
 
@@ -432,7 +434,6 @@ def _memory_to_wire(memory: HostMemory) -> pb.HostMemory:
         available_bytes=memory.available_bytes,
         total_bytes=memory.total_bytes,
         headroom_bytes=memory.headroom_bytes,
-        # A master before 0.3 would ask for a pool holder.
         room_bytes=0 if memory.shares else memory.room_bytes,
         holders=memory.holders[:MAX_HOLDERS],
         shares=[_share_to_wire(share) for share in memory.shares[:MAX_ENGINES]],
@@ -507,7 +508,6 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
             _attempt_from_wire(wire.node, attempt)
             for attempt in validate_count("attempts", wire.attempts, MAX_ATTEMPTS)
         ),
-        takes_turns=wire.takes_turns,
         disproved_attempts=tuple(
             validate_text("id", name)
             for name in validate_count("disproved attempts", wire.disproved_attempts, MAX_DISPROVED)
@@ -680,8 +680,7 @@ def validate_summary(wire: pb.NodeSummary) -> pb.NodeSummary:
             pb.NodeSummary.Problem(code=PEER_PROBLEM.code, message=line) for line in wire.problem_lines
         )
     for problem in validate_count("problems", wire.problems, MAX_PROBLEMS):
-        for name in PROBLEM_TEXTS:
-            validate_text(f"a problem's {name}", getattr(problem, name))
+        _validate_problem(problem)
     for note in validate_count("notes", wire.notes, MAX_PROBLEMS):
         validate_text("note", note)
     for engine in validate_count("engines", wire.engines, MAX_ENGINES):
@@ -699,6 +698,11 @@ def validate_summary(wire: pb.NodeSummary) -> pb.NodeSummary:
     return wire
 
 
+def _validate_problem(wire: pb.NodeSummary.Problem) -> None:
+    for name in PROBLEM_TEXTS:
+        validate_text(f"a problem's {name}", getattr(wire, name))
+
+
 def validate_traffic(wire: pb.Traffic) -> pb.Traffic:
     """Returns a node's client traffic figures unchanged, or raises ``ClusterError`` (``cluster.malformed``)."""
     for row in validate_count("models", wire.models, MAX_MODELS):
@@ -714,6 +718,7 @@ def validate_traffic(wire: pb.Traffic) -> pb.Traffic:
         validate_seconds("the age of a change", outage.change_age_seconds)
         for line in (outage.model, outage.failure, outage.text):
             validate_text("outage", line)
+        _validate_problem(outage.problem)
         for name in validate_count("nodes", outage.changed_nodes, MAX_CHANGED_NODES):
             validate_text("node", name)
     return wire

@@ -300,20 +300,22 @@ class Traffic(_message.Message):
         ttft_counts: _containers.RepeatedScalarFieldContainer[int]
         def __init__(self, model: _Optional[str] = ..., ready_engines: _Optional[int] = ..., engines: _Optional[int] = ..., has_responses: _Optional[bool] = ..., responses: _Optional[_Mapping[str, int]] = ..., ttft_bounds_seconds: _Optional[_Iterable[float]] = ..., ttft_counts: _Optional[_Iterable[int]] = ...) -> None: ...
     class Outage(_message.Message):
-        __slots__ = ("model", "failure", "text", "changed_nodes", "change_age_seconds", "is_current")
+        __slots__ = ("model", "failure", "text", "problem", "changed_nodes", "change_age_seconds", "is_current")
         MODEL_FIELD_NUMBER: _ClassVar[int]
         FAILURE_FIELD_NUMBER: _ClassVar[int]
         TEXT_FIELD_NUMBER: _ClassVar[int]
+        PROBLEM_FIELD_NUMBER: _ClassVar[int]
         CHANGED_NODES_FIELD_NUMBER: _ClassVar[int]
         CHANGE_AGE_SECONDS_FIELD_NUMBER: _ClassVar[int]
         IS_CURRENT_FIELD_NUMBER: _ClassVar[int]
         model: str
         failure: str
         text: str
+        problem: NodeSummary.Problem
         changed_nodes: _containers.RepeatedScalarFieldContainer[str]
         change_age_seconds: float
         is_current: bool
-        def __init__(self, model: _Optional[str] = ..., failure: _Optional[str] = ..., text: _Optional[str] = ..., changed_nodes: _Optional[_Iterable[str]] = ..., change_age_seconds: _Optional[float] = ..., is_current: _Optional[bool] = ...) -> None: ...
+        def __init__(self, model: _Optional[str] = ..., failure: _Optional[str] = ..., text: _Optional[str] = ..., problem: _Optional[_Union[NodeSummary.Problem, _Mapping]] = ..., changed_nodes: _Optional[_Iterable[str]] = ..., change_age_seconds: _Optional[float] = ..., is_current: _Optional[bool] = ...) -> None: ...
     MODELS_FIELD_NUMBER: _ClassVar[int]
     OUTAGES_FIELD_NUMBER: _ClassVar[int]
     models: _containers.RepeatedCompositeFieldContainer[Traffic.Model]
@@ -339,15 +341,8 @@ class Replica(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., serving: _Optional[bool] = ..., served_name: _Optional[str] = ..., role: _Optional[str] = ..., has_process: _Optional[bool] = ..., runs_old: _Optional[bool] = ...) -> None: ...
 
 class Attempt(_message.Message):
-    __slots__ = ("id", "unit", "stage", "services", "change", "cause", "serves_with", "values", "turns_clients_away", "earlier_values", "revision", "absence")
+    __slots__ = ("id", "unit", "stage", "services", "change", "cause", "serves_with", "values", "turns_clients_away", "revision", "absence")
     class ValuesEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: str
-        value: str
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
-    class EarlierValuesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -363,7 +358,6 @@ class Attempt(_message.Message):
     SERVES_WITH_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
     TURNS_CLIENTS_AWAY_FIELD_NUMBER: _ClassVar[int]
-    EARLIER_VALUES_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     ABSENCE_FIELD_NUMBER: _ClassVar[int]
     id: str
@@ -375,10 +369,9 @@ class Attempt(_message.Message):
     serves_with: str
     values: _containers.ScalarMap[str, str]
     turns_clients_away: bool
-    earlier_values: _containers.ScalarMap[str, str]
     revision: str
     absence: str
-    def __init__(self, id: _Optional[str] = ..., unit: _Optional[str] = ..., stage: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., cause: _Optional[str] = ..., serves_with: _Optional[str] = ..., values: _Optional[_Mapping[str, str]] = ..., turns_clients_away: _Optional[bool] = ..., earlier_values: _Optional[_Mapping[str, str]] = ..., revision: _Optional[str] = ..., absence: _Optional[str] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., unit: _Optional[str] = ..., stage: _Optional[str] = ..., services: _Optional[_Iterable[str]] = ..., change: _Optional[str] = ..., cause: _Optional[str] = ..., serves_with: _Optional[str] = ..., values: _Optional[_Mapping[str, str]] = ..., turns_clients_away: _Optional[bool] = ..., revision: _Optional[str] = ..., absence: _Optional[str] = ...) -> None: ...
 
 class Incident(_message.Message):
     __slots__ = ("plugin", "weights", "cause", "number", "opened_by", "healed", "suspects", "hands_over")
@@ -531,18 +524,14 @@ class OwnRank(_message.Message):
     def __init__(self, rank: _Optional[int] = ..., unit: _Optional[str] = ...) -> None: ...
 
 class EngineIdentity(_message.Message):
-    __slots__ = ("unit", "group", "hash_seed", "model", "block_tokens")
+    __slots__ = ("unit", "group", "hash_seed")
     UNIT_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     HASH_SEED_FIELD_NUMBER: _ClassVar[int]
-    MODEL_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_TOKENS_FIELD_NUMBER: _ClassVar[int]
     unit: str
     group: str
     hash_seed: str
-    model: str
-    block_tokens: int
-    def __init__(self, unit: _Optional[str] = ..., group: _Optional[str] = ..., hash_seed: _Optional[str] = ..., model: _Optional[str] = ..., block_tokens: _Optional[int] = ...) -> None: ...
+    def __init__(self, unit: _Optional[str] = ..., group: _Optional[str] = ..., hash_seed: _Optional[str] = ...) -> None: ...
 
 class HelloRequest(_message.Message):
     __slots__ = ("cluster", "facts", "view", "wants_summary")
@@ -857,21 +846,19 @@ class ChangeHoldersReply(_message.Message):
     def __init__(self, code: _Optional[str] = ..., problem: _Optional[str] = ..., why: _Optional[str] = ..., hint: _Optional[str] = ..., unit: _Optional[str] = ..., memory_bytes: _Optional[int] = ...) -> None: ...
 
 class ReportWorkersRequest(_message.Message):
-    __slots__ = ("cluster", "sender", "engines", "restart", "retired_names")
+    __slots__ = ("cluster", "sender", "engines", "retired_names")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
     ENGINES_FIELD_NUMBER: _ClassVar[int]
-    RESTART_FIELD_NUMBER: _ClassVar[int]
     RETIRED_NAMES_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     sender: str
     engines: _containers.RepeatedCompositeFieldContainer[ReportedEngine]
-    restart: str
     retired_names: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., engines: _Optional[_Iterable[_Union[ReportedEngine, _Mapping]]] = ..., restart: _Optional[str] = ..., retired_names: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., engines: _Optional[_Iterable[_Union[ReportedEngine, _Mapping]]] = ..., retired_names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReportedEngine(_message.Message):
-    __slots__ = ("unit", "instance", "listing", "reason", "id", "url", "model", "role", "bootstrap_port", "local_only", "served_name", "handover", "rank_ports")
+    __slots__ = ("unit", "instance", "listing", "reason", "id", "url", "model", "role", "bootstrap_port", "local_only", "served_name", "handover", "rank_ports", "is_headless")
     UNIT_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     LISTING_FIELD_NUMBER: _ClassVar[int]
@@ -885,6 +872,7 @@ class ReportedEngine(_message.Message):
     SERVED_NAME_FIELD_NUMBER: _ClassVar[int]
     HANDOVER_FIELD_NUMBER: _ClassVar[int]
     RANK_PORTS_FIELD_NUMBER: _ClassVar[int]
+    IS_HEADLESS_FIELD_NUMBER: _ClassVar[int]
     unit: str
     instance: str
     listing: str
@@ -898,10 +886,11 @@ class ReportedEngine(_message.Message):
     served_name: str
     handover: str
     rank_ports: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, unit: _Optional[str] = ..., instance: _Optional[str] = ..., listing: _Optional[str] = ..., reason: _Optional[str] = ..., id: _Optional[str] = ..., url: _Optional[str] = ..., model: _Optional[str] = ..., role: _Optional[str] = ..., bootstrap_port: _Optional[int] = ..., local_only: _Optional[bool] = ..., served_name: _Optional[str] = ..., handover: _Optional[str] = ..., rank_ports: _Optional[_Iterable[int]] = ...) -> None: ...
+    is_headless: bool
+    def __init__(self, unit: _Optional[str] = ..., instance: _Optional[str] = ..., listing: _Optional[str] = ..., reason: _Optional[str] = ..., id: _Optional[str] = ..., url: _Optional[str] = ..., model: _Optional[str] = ..., role: _Optional[str] = ..., bootstrap_port: _Optional[int] = ..., local_only: _Optional[bool] = ..., served_name: _Optional[str] = ..., handover: _Optional[str] = ..., rank_ports: _Optional[_Iterable[int]] = ..., is_headless: _Optional[bool] = ...) -> None: ...
 
 class ReportWorkersReply(_message.Message):
-    __slots__ = ("routed", "excluded", "running", "problem", "turn", "counts", "traffic")
+    __slots__ = ("routed", "excluded", "running", "problem", "counts", "traffic")
     class RoutedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -931,17 +920,15 @@ class ReportWorkersReply(_message.Message):
     EXCLUDED_FIELD_NUMBER: _ClassVar[int]
     RUNNING_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
-    TURN_FIELD_NUMBER: _ClassVar[int]
     COUNTS_FIELD_NUMBER: _ClassVar[int]
     TRAFFIC_FIELD_NUMBER: _ClassVar[int]
     routed: _containers.ScalarMap[str, int]
     excluded: _containers.ScalarMap[str, str]
     running: bool
     problem: str
-    turn: str
     counts: _containers.RepeatedCompositeFieldContainer[ReportWorkersReply.Count]
     traffic: Traffic
-    def __init__(self, routed: _Optional[_Mapping[str, int]] = ..., excluded: _Optional[_Mapping[str, str]] = ..., running: _Optional[bool] = ..., problem: _Optional[str] = ..., turn: _Optional[str] = ..., counts: _Optional[_Iterable[_Union[ReportWorkersReply.Count, _Mapping]]] = ..., traffic: _Optional[_Union[Traffic, _Mapping]] = ...) -> None: ...
+    def __init__(self, routed: _Optional[_Mapping[str, int]] = ..., excluded: _Optional[_Mapping[str, str]] = ..., running: _Optional[bool] = ..., problem: _Optional[str] = ..., counts: _Optional[_Iterable[_Union[ReportWorkersReply.Count, _Mapping]]] = ..., traffic: _Optional[_Union[Traffic, _Mapping]] = ...) -> None: ...
 
 class ReportAccessesRequest(_message.Message):
     __slots__ = ("cluster", "sender", "level", "asked_level", "accesses")

@@ -1,15 +1,16 @@
 """What nodes compare, and how far their clocks are apart."""
 
+import dataclasses
+
 import pytest
 
 from kvtierd.cluster.peers.facts import ClockOffset, NodeFacts, describe_mismatches
 
-MINE = NodeFacts("a", "0.2.0", "1.3.0", "0", 16, "device_rdma", "abc")
+MINE = NodeFacts("a", "0.2.0", "1.3.0", "0", 16, "device_rdma", "abc", members_run=True)
 
 
 def changed(**fields):
-    return NodeFacts("b", **({"version": "0.2.0", "memcache_version": "1.3.0", "hash_seed": "0", "world_size": 16,
-                             "protocol": "device_rdma", "settings_digest": "abc"} | fields))  # fmt: skip
+    return dataclasses.replace(MINE, node="b", **fields)
 
 
 def test_nodes_that_fit_together_have_no_differences():
@@ -25,6 +26,10 @@ def test_each_fact_that_must_agree_is_compared_and_both_values_are_named(field, 
     (found,) = describe_mismatches(MINE, changed(**{field: there}))
     assert field in found
     assert f"is {there} there and {getattr(MINE, field)} here" in found
+
+
+def test_a_node_without_members_can_still_adopt_the_ceilings():
+    assert describe_mismatches(MINE, changed(world_size=8, members_run=False)) == ()
 
 
 def test_a_hash_seed_comes_before_what_matters_less():

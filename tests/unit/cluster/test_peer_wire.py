@@ -160,3 +160,11 @@ def test_the_members_of_the_pool_travel_with_the_view() -> None:
     wire.pool_ranks.extend([wire.pool_ranks[0]] * 1024)
     with pytest.raises(ClusterError):
         view_from_wire(wire)
+
+
+def test_the_facts_have_what_the_previous_release_would_miss():
+    """It takes a node without one of these for an older one."""
+    facts = NodeFacts("a", max_rank_bytes=4096, why_crash_purges="")
+    sent = pb.NodeFacts.FromString(facts_to_wire(facts).SerializeToString())
+    by_number = {field.number: value for field, value in sent.ListFields()}
+    assert (by_number[71], by_number[51], by_number[44]) == (True, "", 4096)

@@ -21,7 +21,7 @@ ENGINE = unit_spec("kvtier-engine-one")
 COMPONENTS = list_components(mock_of(Wiring))
 SAFEGUARDS = {
     "mastership", "renames", "wanted-units", "attempts", "load-check", "multi-host", "gateway", "tier",
-    "pending-changes", "gateway-turn",
+    "pending-changes",
 }  # fmt: skip
 # These two steps are what starts and restarts a unit, so each has a test of its own.
 OTHER_STEPS = [each.name for each in COMPONENTS if each.step and each.name not in {"supervisor", "restarter"}]

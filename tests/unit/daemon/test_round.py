@@ -18,7 +18,7 @@ from kvtierd.cluster.peers.facts import Incident, NodeFacts
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.engines.drain import DrainResult
 from kvtierd.gateway.workers import Confirmation
-from kvtierd.node.restart_queue import Restart, WaitReason
+from kvtierd.node.restart_queue import Restart
 from kvtierd.plan.gateway import GatewayPlan, Worker
 from kvtierd.plan.inventory import Disk, Npu
 from kvtierd.plan.model import HugepagePlan, KeyPlan, PoolPlan, SsdDisk, SsdPlan
@@ -34,7 +34,7 @@ from tests.support.mentions import InOrder
 from tests.support.mocks import mock_of
 from tests.support.node_lab import event_kinds, unit_spec
 from tests.support.waiting import until
-from tests.unit.daemon.round_lab import FOLLOWER, IDLE_SECONDS, open_labs
+from tests.unit.daemon.round_lab import FOLLOWER, open_labs
 
 pytestmark = pytest.mark.slow
 
@@ -333,16 +333,3 @@ async def test_a_renamed_engine_is_routed_to_until_its_turn(make_lab, monkeypatc
     assert ENGINE.id in lab.node.plan.gateway.workers
     await lab.run_until(lambda: lab.backend.pid(SECOND_ENGINE.id))
     assert lab.backend.pid(ENGINE.id) is None
-
-
-async def test_a_restart_asks_for_the_turn_of_an_earlier_release_without_waiting_for_another_round(make_lab):
-    lab = make_lab(cluster=FOLLOWER)
-    gateway = FakeGateway(lab, "b")
-    await lab.adopt(ENGINE, SECOND_ENGINE)
-    lab.plan(ENGINE, SECOND_ENGINE, master="b", gateway=gateway.plan)
-    await lab.run_until(lambda: len(gateway.routed) == 2)
-    lab.hear(NodeFacts("b", takes_turns=False))
-    lab.node.membership.network.heartbeat.ask_facts = mock.AsyncMock(return_value={})
-    restart = lab.node.queue_restart(Restart(ENGINE.id, "operator", "asked"))
-    await lab.run_until(lambda: restart.waits_for is WaitReason.EARLIER_RELEASE)
-    await until(lambda: gateway.reports[-1].restart == "waiting", idle_seconds=IDLE_SECONDS)

@@ -11,11 +11,13 @@ from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.errors import ClusterError
 from kvtierd.gateway import local as local_gateway
 from kvtierd.gateway import membership as gateway
+from kvtierd.gateway.client import GatewayError
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.gateway.wire import report_from_wire, report_to_wire
-from kvtierd.gateway.workers import EngineEntry, WorkerReport
+from kvtierd.gateway.workers import EngineEntry, WorkerReport, count_engines
 from kvtierd.node.restart_queue import Restart
 from kvtierd.plan.gateway import GatewayPlan, Worker, WorkerState
+from kvtierd.plan.model import EngineTalk
 from kvtierd.plugins import PluginSet
 from tests.support.mocks import mock_of
 from tests.support.node_lab import change_plan, event_kinds, event_messages, make_node, set_settings
@@ -168,11 +170,11 @@ async def test_a_peers_unchanged_report_reaches_the_gateway_only_until_it_is_con
     assert (lab.asked, lab.written()) == (3, ["a/1", "b/1"])
 
 
-async def test_a_witness_lists_no_worker_and_holds_up_no_restart(lab):
+async def test_a_witness_lists_no_worker(lab):
     set_settings(lab.node, cluster=CLUSTER)
-    report = WorkerReport((EngineEntry(A, "1", Worker(id="w/e", url="http://w:1"), "in"),), "running")
-    answer = await lab.gateway.local.accept_report("w", report)
-    assert (lab.written(), answer.turn) == (["a/1", "b/1"], "")
+    report = WorkerReport((EngineEntry(A, "1", Worker(id="w/e", url="http://w:1"), "in"),))
+    await lab.gateway.local.accept_report("w", report)
+    assert lab.written() == ["a/1", "b/1"]
 
 
 async def test_only_a_worker_that_was_not_listed_lately_is_reported(lab, monkeypatch):
@@ -256,14 +258,12 @@ async def test_no_gateway_starts_with_the_ports_of_its_last_launcher(lab, launch
     assert lab.written() == ["no-engine-1002"]
 
 
-@pytest.mark.parametrize(
-    ("answer", "listed"), [(ConnectionRefusedError, 1), (BlockingIOError, 0), (TimeoutError, 0), (b"[", 0)]
-)
-async def test_the_daemon_stands_in_only_for_a_launcher_without_placeholders(lab, launcher, answer, listed):
+@pytest.mark.parametrize("answer", [ConnectionRefusedError, BlockingIOError, TimeoutError, b"["])
+async def test_the_daemon_never_stands_in_for_a_launcher(lab, launcher, answer):
     launcher.side_effect = itertools.repeat(answer)
     lab.gateway.run_round()
     await until(lambda: "a/1" not in lab.written())
-    assert len(lab.written()) == listed
+    assert lab.written() == []
 
 
 async def test_a_plugins_gateway_has_the_daemons_placeholders_from_its_start(lab, launcher):
@@ -306,3 +306,57 @@ def test_a_peer_learns_the_ranks_ports_and_refuses_one_that_is_none():
     assert send(8000, 8001).rank_ports == (8000, 8001)
     with pytest.raises(ClusterError):
         send(8000, 70000)
+
+
+def problem_codes(membership):
+    return [(problem.code, problem.subject or problem.unit) for problem in membership.problems()]
+
+
+async def test_a_gateway_that_an_operator_has_stopped_is_a_note(lab, monkeypatch):
+    monkeypatch.setattr(gateway, "UNUSABLE_SECONDS", 0)
+    assert lab.gateway.notes() == []
+    lab.node.supervisor.show(GATEWAY, "stopped", pid=None)
+    await lab.reach("out", "out")
+    lab.gateway.run_round()
+    (note,) = lab.gateway.notes()
+    assert note.endswith("kvtierctl start gateway")
+    assert problem_codes(lab.gateway) == []
+
+
+async def test_a_gateway_without_engines_or_answers_is_a_problem(lab, monkeypatch):
+    monkeypatch.setattr(gateway, "UNUSABLE_SECONDS", 0)
+    lab.frozen = ["no engine of ours"]
+    with mock.patch.object(lab.gateway.local.placeholders, "record_routable", return_value=set()):
+        await lab.gateway.refresh()
+        lab.gateway.run_round()
+    assert problem_codes(lab.gateway) == [("gateway.no-engines", GATEWAY)]
+    monkeypatch.setattr(local_gateway, "list_workers", mock.AsyncMock(side_effect=GatewayError("refused")))
+    await lab.gateway.refresh()
+    lab.gateway.run_round()
+    monkeypatch.setattr(gateway, "CONFIRM_SECONDS", 0)
+    assert problem_codes(lab.gateway) == [("gateway.unconfirmed", "a")]
+
+
+async def test_reports_that_cannot_be_saved_are_a_problem(lab):
+    saved = lab.node.state_dir / "gateway-workers.json"
+    saved.unlink()
+    saved.mkdir()
+    await lab.gateway.local.accept_report("a", WorkerReport())
+    assert problem_codes(lab.gateway) == [("gateway.workers-not-saved", str(saved))]
+
+
+async def test_a_headless_part_is_not_counted_as_an_engine_by_any_node(lab):
+    plan = lab.node.plan
+    units = [
+        unit.model_copy(update={"talk": EngineTalk(base_url="http://a:1" if unit.id == A else None)})
+        for unit in plan.units
+    ]
+    excluded = {"workers": {}, "excluded": dict.fromkeys((A, B), "any reason")}
+    change_plan(lab.node, units=tuple(units), gateway=plan.gateway.model_copy(update=excluded))
+    for unit in (A, B):
+        lab.node.supervisor.show(unit, run="2")
+    lab.gateway.run_round()
+    await lab.gateway.refresh()
+    received = report_from_wire(report_to_wire(lab.gateway.local.reports["a"]))
+    assert [entry.is_headless for entry in received.engines] == [False, True]
+    assert count_engines([received], ()) == (("", "", 0, 1),)

@@ -5,7 +5,6 @@ import random
 
 import pytest
 
-from kvtierd.gateway.compat import restart_turn
 from kvtierd.gateway.workers import (
     ADOPTED_SECONDS,
     Confirmation,
@@ -128,15 +127,6 @@ def test_a_worker_that_does_not_fit_is_excluded(odd):
     assert (workers, list(excluded)) == ([worker("a", id="peer/a")], ["peer/b"])
 
 
-@pytest.mark.parametrize(
-    "odd", [{"id": "here/a"}, {"id": "peer/b "}, {"url": "http://b:99999"}, {"url": "b"}]
-)
-def test_a_bad_report_that_was_saved_harms_no_other(odd):
-    reports = {"here": listed("a", id="here/a"), "peer": listed("b", **{"id": "peer/b"} | odd)}
-    reports = {node: WorkerReport((entry,)) for node, entry in reports.items()}
-    assert choose_workers(reports, "here", "m", {"peer": {"b"}}) == ([worker("a", id="here/a")], {})
-
-
 def test_the_addresses_that_the_settings_allow_each_node():
     peers = [
         {"name": name, "address": f"10.0.0.{n}", "witness": name == "w"} for n, name in enumerate("abw", 1)
@@ -178,7 +168,7 @@ def test_a_fallback_is_judged_among_the_engines_of_its_model():
     assert ids(*engines, models={}) == ["a", "c"]
 
 
-def test_an_engine_of_an_earlier_release_is_listed_only_where_its_name_is_safe():
+def test_an_engine_without_a_name_is_listed_only_where_its_name_is_safe():
     twin, stranger = named("old", "", "x"), named("older", "", "z")
     assert ids(named("a", "chat", "x"), named("c", "code", "y"), twin, stranger, models={}) == [
         "a",
@@ -186,10 +176,6 @@ def test_an_engine_of_an_earlier_release_is_listed_only_where_its_name_is_safe()
         "old",
     ]
     assert ids(stranger, models={}) == ["older"]
-    adopted = next_engine_entry(
-        view("ready", serving=True), worker("a", served_name="chat"), listed("a"), now_unix_seconds=0
-    )
-    assert adopted.worker.served_name == "chat"
 
 
 def test_an_engine_that_may_be_hung_is_only_a_fallback():
@@ -200,13 +186,6 @@ def test_an_engine_that_may_be_hung_is_only_a_fallback():
     assert (
         next_engine_entry(view("ready", serving=True), worker("a"), entry, now_unix_seconds=0).listing == "in"
     )
-
-
-def test_the_turn():
-    assert restart_turn({"a": "waiting", "b": "waiting"}, "b") == "b"
-    assert restart_turn({"a": "waiting", "b": "running"}, "") == "b"
-    assert restart_turn({"a": "waiting", "b": ""}, "b") == "a"
-    assert restart_turn({"a": ""}, "a") == ""
 
 
 @pytest.mark.parametrize(

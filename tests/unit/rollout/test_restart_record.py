@@ -1,7 +1,5 @@
 """What a daemon takes over from the one before it."""
 
-import json
-
 import pytest
 
 from kvtierd.node.restart_queue import Restart
@@ -16,8 +14,7 @@ B = "kvtier-engine-b"
 
 def daemon(directory, *units):
     node = make_node(directory, *units or (A, B))
-    applied_again = []
-    return node, RestartRecord(node, applied_again.append), applied_again
+    return node, RestartRecord(node)
 
 
 def pending(node):
@@ -27,7 +24,7 @@ def pending(node):
 @pytest.fixture
 def interrupted(tmp_path):
     """The directory of a daemon that ended right after an apply and an operator's restart."""
-    node, record, _ = daemon(tmp_path)
+    node, record = daemon(tmp_path)
     node.supervisor.change(A, automatic_restarts=2)
     record.run_round(node.plan)
     node.queue_restart(Restart(A, "operator", "asked", ignores_halt=True))
@@ -39,7 +36,7 @@ def interrupted(tmp_path):
 
 def test_the_requests_of_operators_outlive_their_daemon(interrupted):
     daemon(interrupted)  # this one ends before it has a plan
-    node, record, _ = daemon(interrupted)
+    node, record = daemon(interrupted)
     record.run_round(node.plan)
     record.run_round(node.plan)
     assert pending(node) == [(A, "operator"), (B, "settings")]
@@ -48,14 +45,14 @@ def test_the_requests_of_operators_outlive_their_daemon(interrupted):
 
 @pytest.mark.parametrize(("state", "run"), [("ready", "2"), ("stopped", "1")])
 def test_a_unit_that_was_restarted_or_stopped_meanwhile_is_left_alone(interrupted, state, run):
-    node, record, _ = daemon(interrupted)
+    node, record = daemon(interrupted)
     node.supervisor.show(A, state, run=run, pid=1 if state == "ready" else None)
     record.run_round(node.plan)
     assert [restart.unit for restart in SchedulerLab(node).step()] == [B]
 
 
 def test_another_plan_restarts_nothing_by_itself(interrupted):
-    node, record, _ = daemon(interrupted, A, unit_spec(B, argv=("edited meanwhile",)))
+    node, record = daemon(interrupted, A, unit_spec(B, argv=("edited meanwhile",)))
     node.supervisor.change(B, stale=True)
     record.run_round(node.plan)
     assert pending(node) == [(A, "operator")]
@@ -63,30 +60,19 @@ def test_another_plan_restarts_nothing_by_itself(interrupted):
 
 
 def test_finished_requests_are_forgotten(interrupted):
-    node, record, _ = daemon(interrupted)
+    node, record = daemon(interrupted)
     record.run_round(node.plan)
     for restart in node.restarts.requests:
         restart.mark_ended("done", "")
     record.run_round(node.plan)
     assert record.notes() == []
-    node, record, _ = daemon(interrupted)
+    node, record = daemon(interrupted)
     record.run_round(node.plan)
     assert pending(node) == []
 
 
-def test_an_apply_of_an_earlier_release_goes_on(interrupted):
-    file = interrupted / "restarts.json"
-    stored = json.loads(file.read_text())
-    del stored["requests"]
-    file.write_text(json.dumps(stored))
-    node, record, applied_again = daemon(interrupted)
-    record.run_round(node.plan)
-    record.run_round(node.plan)
-    assert applied_again == [node.plan]
-
-
 def test_automatic_restarts_add_up_over_daemons(interrupted):
-    node, record, _ = daemon(interrupted)
+    node, record = daemon(interrupted)
     node.supervisor.change(A, automatic_restarts=1)
     node.supervisor.change(B, restarts=5)
     assert record.automatic_restarts() == {A: 3}

@@ -13,8 +13,9 @@ from kvtierd.gateway.smg import SmgDriver
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation
 from kvtierd.settings.difference import SettingDifference, could_restore_api_key
+from kvtierd.traffic.causes import describe_lost_address
 from kvtierd.traffic.counts import counter_increase, engine_responses, responses_by_model
-from kvtierd.traffic.figures import model_rows, truncate_traffic
+from kvtierd.traffic.figures import add_outage, model_rows, problem_of, truncate_traffic
 from kvtierd.traffic.gateway_source import GatewayTraffic, ModelEngines
 
 # As SMG 1.13 counted 4 good requests, 3 too long ones, 11 without an engine, and 14 that named no served model.
@@ -177,3 +178,17 @@ def test_what_a_peer_would_refuse_is_cut_before_it_is_sent(traffic):
 )
 def test_a_removed_or_replaced_key_is_recognised(differences, status, is_key):
     assert could_restore_api_key([SettingDifference(*each) for each in differences], status) == is_key
+
+
+def test_an_outage_reaches_other_nodes_as_a_record_and_as_a_line():
+    problem = describe_lost_address("chat", "http://a:1", is_gateway=True, is_starting=False)
+    traffic = Traffic()
+    add_outage(traffic, problem=problem, changed_nodes=["a"], change_age_seconds=1, is_current=True)
+    (outage,) = validate_traffic(traffic).outages
+    assert (problem_of(outage), outage.text, outage.model) == (problem, problem.text, "chat")
+    outage.problem.hint = "\x1b[2J"
+    with pytest.raises(ClusterError):
+        validate_traffic(traffic)
+    outage.ClearField("problem")  # as the previous release sends it
+    received = problem_of(outage)
+    assert (received.code, received.subject, received.text) == ("clients.outage", "chat", problem.text)
