@@ -189,7 +189,7 @@ class Steps:
             host.start_daemon()
 
     async def upgrade(self, hosts):
-        """Starts the daemon on the files of release 0.4.0, and with a plugin that starts engines differently."""
+        """Starts the daemon on old records of changes, and with a plugin that starts engines differently."""
         for host in self._hosts(hosts):
             await host.stop_daemon()
             strip_newer_fields(host.directory)
