@@ -45,7 +45,7 @@ from kvtierd.engines.patches import remove_markers
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.proof import GenerationProof
 from kvtierd.engines.verify.watch import HitProofWatch
-from kvtierd.errors import ActionError
+from kvtierd.errors import ActionError, UnitError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node import homes
 from kvtierd.node.access import HostAccess
@@ -54,7 +54,7 @@ from kvtierd.node.gateway_keys import GatewayKeys
 from kvtierd.node.joining.cluster_entry import ClusterEntry
 from kvtierd.node.planning.inputs import SOCKET_NAME
 from kvtierd.node.pool_fit import PoolFit
-from kvtierd.node.port_filter.keeper import PortFilter
+from kvtierd.node.port_filter.keeper import FILTER_FAILED, PortFilter
 from kvtierd.node.replanning import Replanner
 from kvtierd.node.restart_queue import Restart, RestartQueue
 from kvtierd.node.settings_watch import SettingsWatch
@@ -208,7 +208,7 @@ class Wiring:
         self.settings_watch = SettingsWatch(node)
         self.replanner = Replanner(node, applier, self.join_cluster)
         self.fit = PoolFit(node, applier)
-        self.port_filter = PortFilter(node, applier)
+        self.port_filter = PortFilter(node, applier, self.starts.recorded_filtered_ports)
         self.preconditions = StartPreconditions(
             node,
             pool,
@@ -528,7 +528,8 @@ class Wiring:
         """Returns the first reason why the unit may not start yet, or ``None``. May begin background checks."""
         cards = self.replanner.why_wait() if spec.kind in {"pool", "engine"} else None
         why = cards or self.multi_host.why_not_start(spec.id)
-        why = why or self.preconditions.check_start(spec, views) or self.port_filter.why_not_start(spec)
+        why = why or self.preconditions.check_start(spec, views)
+        why = why or self.port_filter.why_not_start(self.starts.predict_filtered_ports(spec.id))
         return why or self.ssd.request_check_before_start(spec)
 
     def _why_occupied(self, spec: UnitSpec) -> str | None:
@@ -551,9 +552,17 @@ class Wiring:
 
         That has an old revision's paths, the identity of the weights, the pool behind its guard and a new log tag, where
         these apply. A gateway's keys are recorded, and the packet filter is brought up to date.
+
+        Raises:
+            UnitError: the start would leave loopback without the packet filter. The supervisor tries again.
         """
         with survive_errors("update the packet filter"):
             await self.port_filter.update()
+        # The precondition has judged a prediction, and the revision or the plan may have turned out otherwise.
+        if why := self.port_filter.why_not_start(self.starts.chosen_filtered_ports(spec.id)):
+            raise UnitError(
+                f"it {why}", hint="kvtierctl status says what that lacks", code=FILTER_FAILED.code
+            )
         await asyncio.to_thread(homes.prepare_home, self.node.settings.paths.state, spec)
         remove_markers(self.node.state_dir, spec)
         self.healer.clear_guard_report(spec)

@@ -12,6 +12,7 @@ from kvtierd.node.state import Node
 from kvtierd.node.stores.identities import IdentityStore, format_identity_paths
 from kvtierd.plan.engines.pool_wait import without_pool
 from kvtierd.plan.model import KeyPlan, NodePlan, UnitSpec, Worker
+from kvtierd.plan.network.closed_ports import ClosedPort
 from kvtierd.rollout.attempts import AttemptTracker
 from kvtierd.rollout.decision import (
     RolloutInputs,
@@ -54,21 +55,41 @@ class RevisionSelector:
 
         The ports and cards of a change that is left out must not block a start.
         """
-        record = self._attempts.record.get_or_empty(spec.id)
-        fallback = record.fallback_for(spec.id)
-        planned = self._attempts.planned_revision(spec.id)
-        if spec.kind != "engine" or fallback is None or planned is None:
-            return spec
-        if fallback.spec.id != spec.id or planned.spec.accepts(fallback.spec.digest):
-            return spec
+        fallback = self._predict_fallback(spec.id)
+        return self._old_spec(spec, fallback) if fallback else spec
+
+    def predict_filtered_ports(self, unit: str) -> tuple[ClosedPort, ...]:
+        """Returns the ports that the packet filter must have for the start that ``predict_spec`` expects."""
+        revision = self._predict_fallback(unit) or self._attempts.planned_revision(unit)
+        return revision.filtered_ports if revision else ()
+
+    def chosen_filtered_ports(self, unit: str) -> tuple[ClosedPort, ...]:
+        """Returns the ports that the packet filter must have for the start that ``choose_spec`` has recorded."""
+        starting = self._attempts.record.get_or_empty(unit).starting
+        return starting.filtered_ports if starting else ()
+
+    def recorded_filtered_ports(self) -> list[ClosedPort]:
+        """Returns the filtered ports of all revisions that run, are being started, or that a start may go back to."""
+        records = self._attempts.record.engines.values()
+        revisions = [each for record in records for each in (record.good, record.starting) if each]
+        return [port for revision in revisions for port in revision.filtered_ports]
+
+    def _predict_fallback(self, unit: str) -> Revision | None:
+        """Returns the old revision that an engine's next start is likely to get; ``None`` for the planned one."""
+        record = self._attempts.record.get_or_empty(unit)
+        fallback = record.fallback_for(unit)
+        planned = self._attempts.planned_revision(unit)
+        if fallback is None or planned is None or planned.spec.kind != "engine":
+            return None
+        if fallback.spec.id != unit or planned.spec.accepts(fallback.spec.digest):
+            return None
         if why_edit_is_left_out(record, settings_id(planned)):
-            return self._old_spec(spec, fallback)
-        if self._attempts.is_only_engine(spec.id):
-            return spec
+            return fallback
+        if self._attempts.is_only_engine(unit):
+            return None
         # Weights and image are not read here. They change neither ports nor cards.
         change = record.change_to(planned.model_copy(update={"contents": fallback.contents}))
-        keeps_revision = self._why_keep_revision(self._attempts.collect_inputs(spec.id, change))
-        return self._old_spec(spec, fallback) if keeps_revision else spec
+        return fallback if self._why_keep_revision(self._attempts.collect_inputs(unit, change)) else None
 
     async def choose_spec(self, spec: UnitSpec) -> UnitSpec:
         """Returns the specification to start, planned or last good, and records and publishes the start.

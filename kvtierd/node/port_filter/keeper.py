@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.files import is_file_up_to_date, write_atomic
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job, run_shielded, suppress_and_log, write_in_thread
 from kvtierd.base.wording import join_names, unit_name
 from kvtierd.endpoint.connect.accounts import ACCOUNTS_FILE_NAME, PoolAccounts
@@ -17,7 +18,7 @@ from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.port_filter.admitted import AdmittedParties
 from kvtierd.node.state import Node
 from kvtierd.node.stores.closed_ports import FilterStore
-from kvtierd.plan.model import NodePlan, UnitSpec
+from kvtierd.plan.model import NodePlan
 from kvtierd.plan.network.addresses import is_loopback
 from kvtierd.plan.network.closed_ports import (
     ClosedPort,
@@ -41,15 +42,28 @@ RETRY_SECONDS = 10.0
 QUICK_TRIES = 3  # a round apart, so that one slow answer of nft sends no engine to loopback
 _AT_REST = frozenset({UnitState.STOPPED, UnitState.FAILED})
 
+FILTER_FAILED = ProblemKind(
+    "filter.failed", "The packet filter cannot be installed, so the closed ports are open."
+)
+ENGINES_ON_LOOPBACK = ProblemKind(
+    "filter.engines-on-loopback", "Without the packet filter, other nodes' gateways cannot reach the engines."
+)
+
 
 class PortFilter:
     """Installs, restores and removes the table.
+
+    Args:
+        revision_ports: Returns the filtered ports of the revisions that the units may start with.
 
     Attributes:
         failure: Why the table could not be installed, or "".
     """
 
-    def __init__(self, node: Node, applier: SettingsApplier) -> None:
+    def __init__(
+        self, node: Node, applier: SettingsApplier, revision_ports: Callable[[], Iterable[ClosedPort]]
+    ) -> None:
+        self._revision_ports = revision_ports
         self._node = node
         self._applier = applier
         self._is_on = node.access.filters_ports
@@ -104,17 +118,26 @@ class PortFilter:
         if is_new:
             await run_shielded("admit an operator to the closed ports", self.update())
 
-    def why_not_start(self, spec: UnitSpec) -> str | None:
-        """Returns why an engine that would leave loopback must wait, or ``None``.
+    def why_not_start(self, filtered_ports: Iterable[ClosedPort]) -> str | None:
+        """Returns why a start that would leave loopback with these ports must wait, or ``None``.
 
-        If the table cannot be installed, the wait ends with a plan that keeps the engine on loopback.
+        If the table cannot be installed, the wait of a planned revision ends with a plan that keeps the engine on
+        loopback. A last good revision waits on.
         """
         plan = self._node.plan
-        if not self._is_on or plan is None or spec.id not in units_behind_filter(self._node.settings, plan):
+        needed = {(port.address, port.port) for port in filtered_ports}
+        if not self._is_on or plan is None or not needed:
             return None
-        table = self._table if self._updated_plan is plan and not self.failure else None
-        is_missing = table is None or is_in_force(table) is False
-        return "waits for the packet filter" if is_missing else None
+        behind_filter = units_behind_filter(self._node.settings, plan)
+        # An operator may since have chosen that address with ``host``.
+        needed -= {(use.address, use.port) for use in plan.ports if use.unit not in behind_filter}
+        return None if needed <= self._closed_addresses() else "waits for the packet filter"
+
+    def _closed_addresses(self) -> set[tuple[str, int]]:
+        """Returns each address and port that the table closes, or none if the table is not in force."""
+        if self._table is None or self._rules is None or self.failure or is_in_force(self._table) is False:
+            return set()
+        return {(port.address, port.port) for port in self._rules.ports}
 
     def facts(self) -> PortFacts | None:
         if self._updated_plan is None:
@@ -123,21 +146,22 @@ class PortFilter:
         reachable = tuple(port for port in ports if not is_loopback(port.address))
         return PortFacts(addresses=self._admitted.own_addresses, ports=reachable)
 
-    def problems(self) -> Iterator[str]:
+    def problems(self) -> Iterator[Problem]:
         plan = self._node.plan
         if plan is None or not self.failure:
             return
         if not plan.emulated:
             yield self._describe_failure()
         if names := [engine.name for engine in engines_for_peers(self._node.settings, plan.node)]:
-            yield (
+            yield ENGINES_ON_LOOPBACK(
                 f"without the packet filter, kvtierd starts {join_names(names)} on loopback, which the other nodes'"
-                " gateways cannot reach; once the filter is there, run kvtierctl apply"
+                " gateways cannot reach",
+                hint="once the filter is there, run kvtierctl apply",
             )
 
     def notes(self) -> Iterator[str]:
         if self.failure and self._node.plan is not None and self._node.plan.emulated:
-            yield self._describe_failure()
+            yield self._describe_failure().text
         for unit in self._store.record.open_runs:
             yield (
                 f"{unit_name(unit)} was started before the upgrade, so its own port answers without the gateway's key"
@@ -158,10 +182,11 @@ class PortFilter:
         if self._is_on and is_empty:
             await self._remove_table()
 
-    def _describe_failure(self) -> str:
-        return (
-            f"every account of this host can reach the pool and the engines, since the packet filter cannot be installed"
-            f" ({self.failure}); it needs root and the package nftables, and kvtierd keeps trying"
+    def _describe_failure(self) -> Problem:
+        return FILTER_FAILED(
+            "every account of this host can reach the pool and the engines, since the packet filter cannot be installed",
+            cause=self.failure,
+            hint="it needs root and the package nftables, and kvtierd keeps trying",
         )
 
     # -- what to close
@@ -199,11 +224,9 @@ class PortFilter:
             # One that is down may start with its last good settings.
             return not view.started or plan.unit(unit) is None or self._node.supervisor.runs_other_spec(unit)
 
-        return [
-            port
-            for port in self._store.record.ports
-            if (port.address, port.port) not in in_plan and may_run_old_settings(port.unit)
-        ]
+        # The record has lost the ports of a unit that was stopped. Where it has one, it also has its exceptions.
+        known = {(p.address, p.port): p for p in (*self._revision_ports(), *self._store.record.ports)}
+        return [port for key, port in known.items() if key not in in_plan and may_run_old_settings(port.unit)]
 
     # -- putting it in force
 
@@ -278,7 +301,7 @@ class PortFilter:
         self.failure = failure
         self._failed_tries = self._failed_tries + 1 if failure else 0
         if is_new and not is_emulated:
-            self._node.events.add("error", "filter.failed", self._describe_failure())
+            self._node.events.add("error", FILTER_FAILED.code, self._describe_failure().text)
 
     def _replan_if_needed(self, plan: NodePlan) -> None:
         """Has the engines without ``host`` planned on loopback while the table cannot be installed, and only then."""
