@@ -25,8 +25,8 @@ from bench.environments import CACHE, PYTHON
 from bench.report import Row, report_and_exit
 from kvtierd.workload.demo import free_ports
 from kvtierd.workload.load.client import Dialect, OpenAiClient
-from kvtierd.workload.load.http_stream import parse_origin
-from kvtierd.workload.load.measure import quantile
+from kvtierd.workload.load.measure import percentiles
+from kvtierd.workload.load.origin import parse_origin
 from kvtierd.workload.load.runner import TICK_SECONDS, LoadSettings
 from kvtierd.workload.load.start import RunRequest, run_load
 from kvtierd.workload.load.target import address_target
@@ -96,7 +96,7 @@ async def exactness(url: str) -> list[float]:
     ticker = asyncio.create_task(tick())
     await asyncio.gather(*(worker(n) for n in range(EXACT_STREAMS)))
     ticker.cancel()
-    client.close()
+    await client.close()
     return sorted(errors[EXACT_STREAMS:])  # without the first of each stream, which had to connect
 
 
@@ -123,7 +123,7 @@ def beside_vllm(url: str, cpu: int, directory: Path) -> list[Row]:
             Row("vllm bench serve", "did not run: " + (done.stdout + done.stderr).strip().splitlines()[-1])
         ]
     theirs = json.loads((directory / "vllm.json").read_text())
-    ttfts = sorted(theirs["ttfts"])
+    ttfts = percentiles(theirs["ttfts"])
     mine = ours["ttft_seconds"]
 
     def told(p50: float, p99: float) -> str:
@@ -134,7 +134,7 @@ def beside_vllm(url: str, cpu: int, directory: Path) -> list[Row]:
             f"{EXACT_STREAMS} streams, delay {SIDE_DELAY_SECONDS} s: TTFT over it, p50 / p99",
             told(mine["p50"], mine["p99"])
         ),
-        Row("  the same by vllm bench serve", told(quantile(ttfts, 50), quantile(ttfts, 99))),
+        Row("  the same by vllm bench serve", told(ttfts[50], ttfts[99])),
     ]  # fmt: skip
 
 
@@ -156,7 +156,8 @@ def rows(*, vllm: bool) -> list[Row]:
             Row("  for each second of CPU time", f"{for_cpu:,.0f} tokens", ">= 20,000", for_cpu >= 20_000),
         ]  # fmt: skip
         errors = uvloop.run(exactness(url))
-        p50, p99, worst = quantile(errors, 50), quantile(errors, 99), errors[-1]
+        by_percent = percentiles(errors)
+        p50, p99, worst = by_percent[50], by_percent[99], errors[-1]
         found.append(
             Row(
                 f"TTFT error at {EXACT_STREAMS} streams, {len(errors):,} requests: p50, p99, worst",

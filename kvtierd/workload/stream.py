@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import time
 from collections.abc import Awaitable, Callable
@@ -11,7 +10,7 @@ from typing import Any, TypeVar
 
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.workload.load.client import Dialect, OpenAiClient, RequestFailure
-from kvtierd.workload.load.http_stream import ServerOrigin
+from kvtierd.workload.load.origin import ServerOrigin
 
 T = TypeVar("T")
 
@@ -78,8 +77,11 @@ def _run_with_client(host: str, port: int, operation: Callable[[OpenAiClient], A
     """Runs ``operation`` with a temporary client on a new event loop, and returns the result."""
 
     async def call_and_close_client() -> T:
-        with contextlib.closing(OpenAiClient(ServerOrigin("http", host, port, ""))) as client:
+        client = OpenAiClient(ServerOrigin("http", host, port, ""))
+        try:
             return await operation(client)
+        finally:
+            await client.close()
 
     return asyncio.run(call_and_close_client())
 

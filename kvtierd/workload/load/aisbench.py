@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from kvtierd.base.files import PRIVATE_MODE, mode_for_output, write_atomic
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.load.client import Api
-from kvtierd.workload.load.http_stream import ServerOrigin, parse_origin
+from kvtierd.workload.load.origin import ServerOrigin, parse_origin
 from kvtierd.workload.load.prompts import LoadSession
 
 MODEL: Final = "kvtierd_model"

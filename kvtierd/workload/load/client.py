@@ -8,26 +8,28 @@ import contextlib
 import dataclasses
 import itertools
 import json
+import os
 import time
 from collections.abc import Mapping, Sequence
+from types import SimpleNamespace
 from typing import Any, Final, Literal
+
+import aiohttp
 
 from kvtierd.engines.ranks import RankAddress
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.load.events import DONE, EventParser, error_text, parse_chunk
-from kvtierd.workload.load.http_stream import (
-    MAX_ERROR_BYTES,
-    HttpConnectionPool,
-    HttpFaultError,
-    ResponseHead,
-    ServerOrigin,
-)
+from kvtierd.workload.load.origin import ServerOrigin
 
 Api = Literal["chat", "completions"]
 Message = Mapping[str, str]
 PATHS: Final[Mapping[str, str]] = {"chat": "/v1/chat/completions", "completions": "/v1/completions"}
 MODELS_TIMEOUT_SECONDS: Final = 10.0
 _SHOWN_CHARS: Final = 300
+_MAX_ERROR_BYTES: Final = 64 * 1024
+_MAX_MODELS_BYTES: Final = 1024 * 1024
+_IDLE_SECONDS: Final = 3600.0  # a new connection would count into the next request's TTFT
+_HTTP_ERRORS: Final = (aiohttp.ClientError, aiohttp.http.HttpProcessingError, OSError)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -87,7 +89,7 @@ class TimedResponse:
 
 
 class OpenAiClient:
-    """Sends requests to one server over reused connections.
+    """Sends requests to one server over reused connections. Create it on the event loop, and close it.
 
     Args:
         origin: the server's address.
@@ -105,18 +107,24 @@ class OpenAiClient:
         rank_origins: Mapping[str, ServerOrigin] = {},
     ) -> None:
         self.origin = origin
-        headers = {"Authorization": f"Bearer {api_key}"} if api_key else {}
-        self._streams = HttpConnectionPool(origin, headers=headers)
-        self._rank_streams = {
-            name: HttpConnectionPool(each, headers=headers) for name, each in rank_origins.items()
-        }
-        self._streams_in_turn = itertools.cycle(self._rank_streams.values() or [self._streams])
+        self._rank_origins = rank_origins
+        self._origins_in_turn = itertools.cycle(rank_origins.values() or [origin])
         self._extra = dict(extra or {})
+        headers = {"Accept": "text/event-stream, application/json", "Accept-Encoding": "identity"}
+        if api_key:
+            headers["Authorization"] = f"Bearer {api_key}"
+        tracing = aiohttp.TraceConfig()
+        tracing.on_connection_reuseconn.append(_note_reuse)
+        self._session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(limit=0, keepalive_timeout=_IDLE_SECONDS),
+            timeout=aiohttp.ClientTimeout(),  # none of aiohttp's: each call has its own deadline
+            cookie_jar=aiohttp.DummyCookieJar(),
+            headers=headers,
+            trace_configs=[tracing],
+        )
 
-    def close(self) -> None:
-        """Aborts the idle connections. Running requests are not affected."""
-        for streams in (self._streams, *self._rank_streams.values()):
-            streams.close()
+    async def close(self) -> None:
+        await self._session.close()
 
     async def list_models(self) -> list[str] | None:
         """Fetches the model names from /v1/models. Returns ``None`` if the server has no such route.
@@ -124,36 +132,40 @@ class OpenAiClient:
         Raises:
             WorkloadError: ``load.unreachable``, ``load.not-openai``, ``load.key``: nothing can be measured there.
         """
-        sink = _BufferSink()
         where = self.origin.url
+        body = b""
         try:
-            async with asyncio.timeout(MODELS_TIMEOUT_SECONDS):
-                await self._streams.send_request("GET", "/v1/models", b"", sink)
+            async with (
+                asyncio.timeout(MODELS_TIMEOUT_SECONDS),
+                self._session.get(f"{where}/v1/models", allow_redirects=False) as response,
+            ):
+                while len(body) < _MAX_MODELS_BYTES and (data := await response.content.readany()):
+                    body += data
         except TimeoutError:
             raise WorkloadError(
                 f"{where} did not answer within {MODELS_TIMEOUT_SECONDS:g} s", code="load.unreachable"
             ) from None
-        except HttpFaultError as fault:
+        except _HTTP_ERRORS as error:
             raise WorkloadError(
-                f"nothing can be measured at {where}: {fault.message}",
+                f"nothing can be measured at {where}: {_failure_from_http_error(error, self.origin).text}",
                 hint="is the server running, and is this its address? kvtierctl status shows engines and their state",
                 code="load.unreachable",
-            ) from fault
-        if sink.head.status in {404, 405, 501}:
+            ) from None  # aiohttp's errors hold the request's headers
+        if response.status in {404, 405, 501}:
             return None
-        if sink.head.status in {401, 403}:
+        if response.status in {401, 403}:
             raise WorkloadError(
-                f"{where} needs a valid API key: status {sink.head.status}",
+                f"{where} needs a valid API key: status {response.status}",
                 hint="put it into a file (--api-key-file) or into the variable OPENAI_API_KEY",
                 code="load.key",
             )
         try:
-            if sink.head.status != 200:
-                raise ValueError(f"status {sink.head.status}")
-            return [str(model["id"]) for model in json.loads(sink.body)["data"]]
+            if response.status != 200:
+                raise ValueError(f"status {response.status}")
+            return [str(model["id"]) for model in json.loads(body)["data"]]
         except (ValueError, LookupError, TypeError) as error:
-            shown = sink.body[:_SHOWN_CHARS].decode(errors="replace")
-            kind = "an HTML page" if "html" in sink.head.media_type else f"{error}"
+            shown = body[:_SHOWN_CHARS].decode(errors="replace")
+            kind = "an HTML page" if "html" in response.content_type else f"{error}"
             raise WorkloadError(
                 f"{where} is not an OpenAI-compatible server: /v1/models gave {kind}",
                 why=shown,
@@ -210,30 +222,75 @@ class OpenAiClient:
 
         Without a ``rank``, the server chooses one.
         """
-        if rank is not None and rank.name in self._rank_streams:
-            streams = self._rank_streams[rank.name]
+        if rank is not None and rank.name in self._rank_origins:
+            origin = self._rank_origins[rank.name]
             rank = None  # that server has no other
         else:
-            streams = next(self._streams_in_turn)
+            origin = next(self._origins_in_turn)
+        headers = {"Content-Type": "application/json", **(rank.headers if rank else {})}
         fields = request_body(dialect, model, messages, max_tokens=max_tokens) | self._extra
         fields.update(rank.fields if rank else {})
         body = json.dumps(fields, ensure_ascii=False).encode("utf-8", errors="replace")
         answer = TimedResponse(time.perf_counter())
-        sink = _StreamSink(answer)
+        recorder = _StreamRecorder(answer)
         try:
-            async with asyncio.timeout(timeout_seconds):
-                await streams.send_request(
-                    "POST", PATHS[dialect.api], body, sink, rank.headers if rank else None
-                )
-            sink.end()
+            async with (
+                asyncio.timeout(timeout_seconds),
+                await self._post(origin.url + PATHS[dialect.api], body, headers) as response,
+            ):
+                recorder.on_head(response.status, response.content_type)
+                while data := await response.content.readany():
+                    recorder.on_data(data)
+            recorder.end()
         except TimeoutError:
             answer.failure = RequestFailure("timeout", f"no complete response within {timeout_seconds:g} s")
-        except HttpFaultError as fault:
-            if not sink.complete:  # errors after [DONE] do not matter
-                answer.failure = RequestFailure(fault.kind, fault.message)
+        except _HTTP_ERRORS as error:
+            if not recorder.complete:  # errors after [DONE] do not matter
+                answer.failure = _failure_from_http_error(error, origin)
         except _ResponseError as refused:
             answer.failure = refused.failure
         return answer
+
+    async def _post(self, url: str, body: bytes, headers: Mapping[str, str]) -> aiohttp.ClientResponse:
+        """Sends the request, and returns the response once its head has come.
+
+        A server may close an idle connection while the request is on its way. Then another connection takes the
+        request, which aiohttp does by itself only for methods such as GET.
+        """
+        while True:
+            attempt = {"is_reused": False}
+            try:
+                return await self._session.post(
+                    url, data=body, headers=headers, allow_redirects=False, trace_request_ctx=attempt
+                )
+            except aiohttp.ClientConnectionError:
+                if not attempt["is_reused"]:
+                    raise
+
+
+async def _note_reuse(_session: object, context: SimpleNamespace, _parameters: object) -> None:
+    if context.trace_request_ctx is not None:
+        context.trace_request_ctx["is_reused"] = True
+
+
+def _failure_from_http_error(error: Exception, origin: ServerOrigin) -> RequestFailure:
+    """Returns the failure of a request without a complete response: "tls", "connection", "protocol" or "cut"."""
+    match error:
+        case aiohttp.ClientSSLError():
+            return RequestFailure("tls", f"no TLS with {origin.authority}: {error.__cause__}")
+        case aiohttp.ClientConnectorError(os_error=cause):
+            # asyncio's own text repeats the address. A resolver's numbers are negative.
+            reason = (
+                os.strerror(cause.errno) if cause.errno and cause.errno > 0 else cause.strerror or repr(cause)
+            )
+            return RequestFailure("connection", f"{origin.authority} cannot be reached: {reason}")
+        case aiohttp.ClientResponseError() | aiohttp.http.HttpProcessingError():
+            reason = " ".join(error.message.split())[:_SHOWN_CHARS]
+            return RequestFailure("protocol", f"the server does not speak HTTP/1.1: {reason}")
+        case aiohttp.ClientPayloadError():
+            return RequestFailure("cut", "the connection ended in the middle of the answer")
+        case _:
+            return RequestFailure("connection", f"the server hung up without an answer: {error}")
 
 
 def request_body(
@@ -319,23 +376,7 @@ class _ResponseError(Exception):
         self.failure = failure
 
 
-class _BufferSink:
-    """Buffers a short response."""
-
-    def __init__(self) -> None:
-        self.head = ResponseHead(0, {})
-        self.body = b""
-
-    def on_head(self, head: ResponseHead) -> None:
-        self.head = head
-
-    def on_data(self, data: bytes) -> None:
-        """Appends the data to ``body``, unless the body has reached its size limit."""
-        if len(self.body) < 16 * MAX_ERROR_BYTES:
-            self.body += data
-
-
-class _StreamSink:
+class _StreamRecorder:
     """Records a streamed response in a :class:`TimedResponse`."""
 
     def __init__(self, answer: TimedResponse) -> None:
@@ -347,19 +388,19 @@ class _StreamSink:
         self._last_text_at = 0.0  # when the last event with text came
         self.complete = False  # [DONE] has come
 
-    def on_head(self, head: ResponseHead) -> None:
+    def on_head(self, status: int, media_type: str) -> None:
         """Records the status and media type. The body of a non-200, HTML or JSON response is then kept as an error."""
-        self._status = head.status
-        self._media_type = head.media_type
+        self._status = status
+        self._media_type = media_type
         # Some servers stream with another media type, so other types are left to the event parser.
-        if head.status != 200 or head.media_type in {"text/html", "application/json"}:
+        if status != 200 or media_type in {"text/html", "application/json"}:
             self._error_body = bytearray()
 
     def on_data(self, data: bytes) -> None:
         """Records the events in the data, or buffers an error's body. Raises ``_ResponseError`` for a bad event."""
         now = time.perf_counter()
         if self._error_body is not None:
-            if len(self._error_body) < MAX_ERROR_BYTES:
+            if len(self._error_body) < _MAX_ERROR_BYTES:
                 self._error_body += data
             return
         if self.complete:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 import math
+import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, Literal
 
@@ -66,12 +67,11 @@ def time_per_output_token(
     return (last_seconds - first_seconds) / (tokens - 1)
 
 
-def quantile(ordered: Sequence[float], percent: float) -> float:
-    """Returns a percentile of sorted values, with linear interpolation (numpy's default)."""
-    position = (len(ordered) - 1) * percent / 100
-    below = math.floor(position)
-    above = min(below + 1, len(ordered) - 1)
-    return ordered[below] + (ordered[above] - ordered[below]) * (position - below)
+def percentiles(values: Sequence[float]) -> dict[int, float]:
+    """Returns the percentiles 1 to 99 of at least one value, with linear interpolation (numpy's default)."""
+    if len(values) == 1:  # ``quantiles`` needs two before Python 3.13
+        return dict.fromkeys(range(1, 100), values[0])
+    return dict(enumerate(statistics.quantiles(values, n=100, method="inclusive"), 1))
 
 
 def distribution(values: Iterable[float | None]) -> dict[str, float] | None:
@@ -82,8 +82,9 @@ def distribution(values: Iterable[float | None]) -> dict[str, float] | None:
     count = len(ordered)
     mean = math.fsum(ordered) / count
     spread = math.sqrt(math.fsum((v - mean) ** 2 for v in ordered) / count)
-    statistics = {"count": count, "mean": mean, "std": spread, "min": ordered[0], "max": ordered[-1]}
-    return statistics | {f"p{p}": quantile(ordered, p) for p in QUANTILES}
+    figures = {"count": count, "mean": mean, "std": spread, "min": ordered[0], "max": ordered[-1]}
+    by_percent = percentiles(ordered)
+    return figures | {f"p{p}": by_percent[p] for p in QUANTILES}
 
 
 def summarize(

@@ -22,7 +22,7 @@ from kvtierd.workload.dataset.requests import RequestReader
 from kvtierd.workload.dataset.skips import Skips
 from kvtierd.workload.dataset.times import TimeUnit
 from kvtierd.workload.load.client import OpenAiClient
-from kvtierd.workload.load.http_stream import parse_origin
+from kvtierd.workload.load.origin import parse_origin
 from kvtierd.workload.load.prompts import (
     MOONCAKE_BLOCK_TOKENS,
     LoadSession,
@@ -225,7 +225,7 @@ def run_load(
                 return await run.execute(stop)
             finally:
                 reporter.cancel()
-                client.close()
+                await client.close()
                 say("")
 
     result = uvloop.run(execute())

@@ -11,7 +11,7 @@ from kvtierd.control.client import ControlClient
 from kvtierd.errors import UnitError, WorkloadError
 from kvtierd.plan.model import list_metrics_urls
 from kvtierd.workload.load.counters import EngineCounters, driver_for
-from kvtierd.workload.load.http_stream import parse_origin
+from kvtierd.workload.load.origin import parse_origin
 
 
 class LoadTarget(NamedTuple):

@@ -41,10 +41,10 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
     def time(self):
         return self.clock.now
 
-    async def create_connection(self, protocol, *_, **__):
+    async def start_connection(self, *_, **__):
         client_end, server_end = socket.socketpair()
         await self.connect_accepted_socket(self.server, server_end)
-        return await super().create_connection(protocol, sock=client_end)
+        return client_end
 
 
 @contextmanager
@@ -58,6 +58,7 @@ def simulated(server):
         clock = SimpleNamespace(perf_counter=loop.time, time=time.time)
         try:
             with (
+                patch("aiohappyeyeballs.start_connection", loop.start_connection),
                 patch.object(start, "uvloop", tasks),
                 patch.object(runner, "time", clock),
                 patch.object(client, "time", clock),

@@ -8,7 +8,7 @@ import pytest
 from kvtierd.workload.load.measure import (
     RequestRecord,
     distribution,
-    quantile,
+    percentiles,
     summarize,
     time_per_output_token,
 )
@@ -26,9 +26,10 @@ def record(number, *, ttft=0.1, e2e=0.5, tokens=5, error="", prompt=100, **more)
 
 @pytest.mark.parametrize("count", [1, 2, 3, 10, 999])
 def test_quantiles_are_numpys(count):
-    values = [random.Random(count).expovariate(1) for _ in range(count)]
-    for percent in (0, 1, 50, 75, 90, 99, 100):
-        assert quantile(sorted(values), percent) == pytest.approx(float(numpy.percentile(values, percent)))
+    chance = random.Random(count)
+    values = [chance.expovariate(1) for _ in range(count)]
+    for percent in (1, 50, 75, 90, 99):
+        assert percentiles(values)[percent] == pytest.approx(float(numpy.percentile(values, percent)))
 
 
 def test_a_distribution():
