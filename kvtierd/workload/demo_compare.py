@@ -85,8 +85,8 @@ def create_report_directory(cache: Path) -> Path:
     for old in earlier[KEPT_REPORTS - 1 :]:
         shutil.rmtree(old, ignore_errors=True)
     newest = cache / "demo-report"
-    shutil.rmtree(newest, ignore_errors=True)  # a directory up to 0.3.0; a link is not followed
-    with contextlib.suppress(OSError):  # another demo has made its link in between
+    # Another demo may make its link in between, or a directory may have the name.
+    with contextlib.suppress(OSError):
         newest.unlink(missing_ok=True)
         newest.symlink_to(directory.relative_to(cache))
     return directory

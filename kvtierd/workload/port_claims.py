@@ -16,7 +16,7 @@ from kvtierd.errors import KvtierError
 
 PORTS = range(20000, 32000)  # below the kernel's ephemeral range
 BLOCK_PORTS = 32
-MAX_CLAIMS = 8  # the ports of older blocks have long been bound
+MAX_CLAIMS = 8  # the ports of the blocks before them have long been bound
 
 
 class PortClaims:

@@ -310,7 +310,7 @@ def _resolve_load_target(
         raise UsageError("name the server with --url, or one of this host's engines with --engine")
     if url is not None:
         target = address_target(url, metrics_url, kind)
-        if is_node_specified(settings, socket):
+        if target.emulated is None and is_node_specified(settings, socket):
             # A run against an address needs no daemon, so it goes on without an answer.
             with contextlib.suppress(KvtierError), connect(settings, socket) as client:
                 target = target._replace(emulated=is_emulated_at(client, url))

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from kvtierd.base.files import PRIVATE_MODE, write_atomic
+from kvtierd.base.migrations_workload import migrate_bench_result
 from kvtierd.base.text_files import TextFileError, read_json, read_lines, reraise_file_errors
 from kvtierd.errors import KvtierError, StateError, WorkloadError
 from kvtierd.workload.load.measure import RequestRecord
@@ -141,7 +142,7 @@ def read_result(directory: Path) -> dict[str, Any]:
         raise WorkloadError(error.message, why=error.why, hint=hint, code="report.no-run") from None
     if not isinstance(value, dict) or value.get("kind") != RESULT_KIND:
         raise WorkloadError(f"{path} is not the result of a run", hint=hint, code="report.no-run")
-    return value
+    return migrate_bench_result(value)
 
 
 def read_requests(directory: Path) -> list[RequestRecord]:

@@ -17,7 +17,7 @@ from kvtierd.workload.load.origin import parse_origin
 class LoadTarget(NamedTuple):
     """Where to send requests, and where the engine's counters are read, if they can be.
 
-    ``emulated`` is ``None`` for a server that no daemon has described. ``rank_urls`` are as in ``EngineTalk``.
+    ``emulated`` is ``None`` if that is not known. ``rank_urls`` are as in ``EngineTalk``.
     """
 
     url: str
@@ -45,7 +45,9 @@ def address_target(url: str, metrics_url: str | None, kind: str | None) -> LoadT
     if not kind:
         return LoadTarget(url, None)
     where = metrics_url or url.rstrip("/").removesuffix("/v1") + "/metrics"
-    return LoadTarget(url, EngineCounters([where], driver_for(kind)))
+    # The reference engine computes on a CPU wherever it runs.
+    emulated = True if kind == "refengine" else None
+    return LoadTarget(url, EngineCounters([where], driver_for(kind)), emulated=emulated)
 
 
 def engine_target(client: ControlClient, name: str) -> LoadTarget:

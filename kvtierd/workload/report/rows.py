@@ -46,7 +46,7 @@ def incomparable_reason(base: Mapping[str, Any], other: Mapping[str, Any]) -> st
             return f"no request of {name} succeeded"
         if not run["complete"]:
             return f"{name} is not complete ({run['ended']})"
-    if {was_emulated(base), was_emulated(other)} == {True, False}:
+    if {base.get("emulated"), other.get("emulated")} == {True, False}:
         return "only one of the two runs was emulated"
     if _load_signature(base) != _load_signature(other):
         return "the two runs did not do the same work (requests, concurrency, length of answers or arrival differ)"
@@ -61,18 +61,6 @@ def incomparable_reason(base: Mapping[str, Any], other: Mapping[str, Any]) -> st
     if before is not None and tiers["hit_rate"] <= before:
         return f"it had no more hits than the first run ({tiers['hit_rate']:.1%} and {before:.1%})"
     return ""
-
-
-def was_emulated(result: Mapping[str, Any]) -> bool | None:
-    """Returns whether a run was emulated; ``None`` if unknown, as for a foreign server or a run up to 0.3.0.
-
-    Without a record, a run on the reference engine counts as emulated.
-    """
-    recorded: bool | None = result.get("emulated")
-    source = (result.get("tiers") or {}).get("source", "")
-    if recorded is None and source.endswith("read as refengine"):
-        return True  # the reference engine computes on a CPU wherever it runs
-    return recorded
 
 
 def emulation_notice(rows: Sequence[Mapping[str, Any]]) -> str:
@@ -127,7 +115,7 @@ def _build_row(result: Mapping[str, Any], number: int) -> Row:
     return {
         "label": result.get("label") or f"run {number}",
         "complete": result["complete"],
-        "emulated": was_emulated(result),
+        "emulated": result.get("emulated"),
         "ended": result["ended"],
         "requests": summary["requests"],
         "failed": summary["failed"],

@@ -7,7 +7,7 @@ from typing import Any
 
 from kvtierd.base.sanitize import sanitize
 from kvtierd.base.wording import EMULATED_NOTICE
-from kvtierd.workload.report.rows import Row, emulation_notice, was_emulated
+from kvtierd.workload.report.rows import Row, emulation_notice
 
 MAX_TABLE_COLUMNS = 100
 _METRICS = (
@@ -24,7 +24,7 @@ def format_run(result: Mapping[str, Any]) -> str:
     """Returns a run's latencies, throughput, hits by tier, errors and notes as text."""
     summary = result["summary"]
     lines = [_headline(result)]
-    if was_emulated(result):
+    if result.get("emulated"):
         lines.append(EMULATED_NOTICE)
     head = ("", *(c.upper() for c in _COLUMNS))
     body = [

@@ -42,12 +42,19 @@ def test_an_error_keeps_its_cause_and_the_advice_that_needs_no_node(error, shown
 
 
 def test_a_demo_leaves_the_report_of_another_alone(tmp_path):
-    (tmp_path / "demo-report").mkdir()
     first = create_report_directory(tmp_path)
     (first / "report.html").touch()
     second = create_report_directory(tmp_path)
     assert (first / "report.html").exists()
     assert (tmp_path / "demo-report").resolve() == second != first
+
+
+def test_a_directory_in_place_of_the_link_is_kept(tmp_path):
+    stored = tmp_path / "demo-report" / "report.html"
+    stored.parent.mkdir()
+    stored.write_text("kept")
+    assert create_report_directory(tmp_path).is_dir()
+    assert stored.read_text() == "kept"
 
 
 def test_old_reports_go(tmp_path):

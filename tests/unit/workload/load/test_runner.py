@@ -304,6 +304,11 @@ def test_counters_that_cannot_be_read(tmp_path):
     assert not (tmp_path / "out").exists()
 
 
+@pytest.mark.parametrize(("kind", "emulated"), [("refengine", True), ("vllm", None), (None, None)])
+def test_the_reference_engine_counts_as_emulated_at_any_address(kind, emulated):
+    assert address_target("http://127.0.0.1:1", None, kind).emulated is emulated
+
+
 def test_a_dead_server(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]

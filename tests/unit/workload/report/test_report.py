@@ -12,6 +12,7 @@ from rich.cells import cell_len
 
 from kvtierd.base.sanitize import sanitize
 from kvtierd.errors import WorkloadError
+from kvtierd.workload.load.results import read_result
 from kvtierd.workload.report.page import render_page
 from kvtierd.workload.report.plots import RunData, timeline_plot
 from kvtierd.workload.report.rows import build_comparison_rows, incomparable_reason
@@ -256,8 +257,10 @@ def test_an_emulated_run_beside_a_real_one_is_named_and_gives_no_speed_up():
     assert rows[1]["speed_up"] is None
 
 
-def test_a_run_of_an_earlier_release_does_not_pass_for_one_on_an_npu():
-    def shown(run):
+def test_a_run_of_an_earlier_release_does_not_pass_for_one_on_an_npu(tmp_path):
+    def shown(stored):
+        (tmp_path / "result.json").write_text(json.dumps(stored))
+        run = read_result(tmp_path)
         return Shown(render_page(build_comparison_rows([run]), [run], [], made_by="us")).text
 
     assert "emulated" not in COLD
