@@ -4,8 +4,6 @@ It does what ``docker run`` does, and what a supervisor needs beyond that. A con
 replaced, a foreign one is not. Nothing is pulled, and nothing is created on the host for a mount. SIGTERM becomes
 ``docker stop``. It outlasts a restart of docker's daemon, and ends only when the container has, with its exit status.
 No value of a variable is on the command line of docker's client, which every user of the host can read.
-
-Plans of kvtierd up to 0.2.0 have no ``--`` before the image and no ``--owner``; their options are passed on as they are.
 """
 
 from __future__ import annotations
@@ -65,7 +63,7 @@ def main() -> int:
 def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="kvtierd.engines.docker_run")
     parser.add_argument("--name", help="of the container; without one it replaces none")
-    parser.add_argument("--owner", help="the runtime directory of the daemon")
+    parser.add_argument("--owner", required=True, help="the runtime directory of the daemon")
     parser.add_argument("--docker", default="docker", help="the client")
     parser.add_argument("--stop-seconds", type=float, default=20.0)
     parser.add_argument("--deadline-seconds", type=float, help="stop the container after this time")
@@ -123,7 +121,7 @@ class _ContainerRun:
         leftover = self._docker.container(self._options.name) if self._options.name else None
         if leftover is None:
             return
-        if not leftover.belongs_to(self._options.owner):
+        if leftover.owner != self._options.owner:
             whose = (
                 f"belongs to the kvtierd of {leftover.owner}" if leftover.owner else "was not made by kvtierd"
             )
@@ -137,13 +135,11 @@ class _ContainerRun:
     def _build_create_arguments(self) -> list[str]:
         """Returns the arguments of ``docker create``. It may inspect the image, and run it to find its preload.
 
-        Missing ``--if-present`` mounts are dropped. With ``--owner``, the owner's label is added, mounts are made
-        strict, search paths get the image's directories, and the values of variables go to ``_creator``.
+        Missing ``--if-present`` mounts are dropped, the owner's label is added, mounts are made strict,
+        search paths get the image's directories, and the values of variables go to ``_creator``.
         """
         words: list[str] = self._options.arguments[self._options.arguments.index("run") + 1 :]
         words = _drop_missing_mounts(words, self._options.if_present)
-        if self._options.owner is None:
-            return words
         options = words[: words.index("--")]
         (image, *command) = words[words.index("--") + 1 :]
         if self._options.env_options_from:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
-from kvtierd.cluster.peers.facts import NO_IDENTITY, OLD_KEYS, UNNAMED_WEIGHTS, EngineKeys, key_notes
+from kvtierd.cluster.peers.facts import NO_IDENTITY, UNNAMED_WEIGHTS, EngineKeys, key_notes
 from kvtierd.engines.identity_rules import complete_identity, list_ids_on_disk, mix_ids
 from kvtierd.engines.late_identity import AttachL3, LateIdentities, make_private_id
 from kvtierd.engines.load_check import LoadCheck
@@ -45,7 +45,7 @@ from kvtierd.plan.model import KeyPlan, NodePlan, UnitSpec
 from kvtierd.units.unit_state import UnitState
 
 SAMPLES = 2  # the version of identities that has only samples
-OTHER_VERSION = "another of its parts has the keys of kvtierd 0.6"
+OTHER_VERSION = "another of its parts has keys of version 2"
 PARTNER_DIFFERS = (
     "another of its parts, or a prefill or decode engine of its model, has started with other keys"
 )
@@ -210,13 +210,15 @@ class IdentityController:
         return complete_identity(started, self._late.collect_reports(spec), make_private_id())
 
     def _needs_version_2(self, spec: UnitSpec) -> bool:
-        """Returns whether a start now must get the keys of kvtierd 0.6, for the sake of a partner."""
+        """Returns whether a start now must get keys of version 2, for the sake of a partner."""
         # However old the report is: a partner's daemon may be down while its engine runs.
         partners = self._partners.keys_of(spec, math.inf)
-        has_older_node = any(_is_of_older_node(keys) for _, keys in partners)
+        knows_only_version_2 = any(_knows_only_version_2(keys) for _, keys in partners)
         # Prefill and decode engines restart one by one, so following each other would keep them at version 2 for ever.
-        joins_older_part = any(keys.runs_with_version_2 for _, keys in self._partners.keys_of_parts(spec))
-        return has_older_node or joins_older_part
+        has_part_with_version_2 = any(
+            keys.runs_with_version_2 for _, keys in self._partners.keys_of_parts(spec)
+        )
+        return knows_only_version_2 or has_part_with_version_2
 
     def _begin_load_check(
         self, spec: UnitSpec, key_plan: KeyPlan, read: ReadWeights, started: WeightsIdentity
@@ -360,10 +362,8 @@ class IdentityController:
             return between_runs
         if not has_identity:
             return stopped._replace(unchecked=spec.plugin or "", stated=planned.kv_keys.stated)
-        is_older = bool(at_start.in_keys) and at_start.version != VERSION
         return between_runs._replace(
-            version=str(at_start.version if is_older else VERSION),
-            running="" if spec.kv_keys else OLD_KEYS,
+            version=str(SAMPLES if at_start.version == SAMPLES else VERSION),
             running_v2=at_start.shared_v2,
             loaded_v2=at_start.weights_v2,
             running_v3=at_start.shared_v3,
@@ -379,6 +379,6 @@ def _are_different(own_id: str, other_id: str) -> bool:
     return bool(own_id and other_id) and own_id != other_id
 
 
-def _is_of_older_node(keys: EngineKeys) -> bool:
-    """Returns whether kvtierd 0.6 has reported these keys. A later one has ``loaded_v3`` wherever it says version 2."""
+def _knows_only_version_2(keys: EngineKeys) -> bool:
+    """Returns whether the engine's node lacks version 3. One that has it sets ``loaded_v3`` wherever it says version 2."""
     return keys.version != str(VERSION) and not keys.loaded_v3

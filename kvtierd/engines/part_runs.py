@@ -18,7 +18,7 @@ from kvtierd.base.wording import state_sentence
 from kvtierd.cluster.peers.facts import PartRun
 
 OVERTAKEN_SECONDS = 3.0  # an older heartbeat may arrive this long after a newer one
-PartRunsByNode = Mapping[str, PartRun | None]  # by node; None: it is silent, or its kvtierd is too old to say
+PartRunsByNode = Mapping[str, PartRun | None]  # by node; None: it is silent, or reports no such part
 
 
 class OperatorOrder(enum.StrEnum):
@@ -74,9 +74,8 @@ class Pairing:
             self.has_served = False
             self.replacements = {}
             self.options = local_run.options
-            self.weights = ""
+            self.weights = local_run.weights
             self.broken = ""
-        self.weights = self.weights or local_run.weights  # kvtierd 0.3 has stored none for its runs
         for name, other in others.items():
             if other is None or not local_run.running:
                 continue

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 
-from kvtierd.cluster.peers.facts import OLD_KEYS, EngineKeys
+from kvtierd.cluster.peers.facts import EngineKeys
 from kvtierd.engines.parts import FRESH_SECONDS
 from kvtierd.node.state import Node
 from kvtierd.plan.model import UnitSpec
@@ -31,10 +31,7 @@ class Partners:
         """Returns the keys of each engine of this node and of the peers that were heard from lately."""
         engines = [(self._node.name, keys) for keys in self.local_keys]
         for name, facts in self._node.membership.peer_facts(max_age_seconds).items():
-            if facts.engine_keys:
-                engines += [(name, keys) for keys in facts.engine_keys]
-            else:  # an earlier release reports engines, but no keys
-                engines += [(name, EngineKeys(engine.unit, running=OLD_KEYS)) for engine in facts.engines]
+            engines += [(name, keys) for keys in facts.engine_keys]
         return engines
 
     def units_of(self, spec: UnitSpec) -> set[tuple[str, str]]:

@@ -47,7 +47,7 @@ class ContainerState(NamedTuple):
     Attributes:
         pid: Of its first process, on docker's host; 0 if it does not run.
         error: Why it could not be started.
-        owner: The value of ``OWNER_LABEL``; ``None`` without that label.
+        owner: The value of ``OWNER_LABEL``, which names the daemon that may remove it; ``None`` without that label.
         host_config: The options in force, without those that docker has discarded.
     """
 
@@ -60,13 +60,6 @@ class ContainerState(NamedTuple):
     owner: str | None
     hosts_file: str
     host_config: dict[str, Any]
-
-    def belongs_to(self, owner: str | None) -> bool:
-        """Returns whether the daemon whose runtime directory is ``owner`` may remove the container.
-
-        The label decides. Without a label ``--rm`` does, which is all that kvtierd set up to 0.2.0.
-        """
-        return bool(self.host_config.get("AutoRemove")) if self.owner is None else self.owner == owner
 
 
 def run_subprocess(

@@ -202,7 +202,7 @@ class KvInputs(Record):
         revision: The model's branch, tag or commit, if it is on the hub.
         needs_pool: The engine cannot serve while its guard keeps the pool closed, so its start waits for the hash.
         version_1: Has no effect.
-        version_2_options: ``options`` as the driver gave them to kvtierd 0.6, for partners on such a node.
+        version_2_options: ``options`` for keys of version 2, which partners on a node with kvtierd 0.6 need.
             ``None``: they are the same.
     """
 

@@ -249,16 +249,3 @@ def test_podman_works_under_the_shipped_service(boot):
     host.run("kill", "-KILL", str(wrapper))
     host.run("kvtierctl", "stop", "--all")
     assert host.containers("podman") == {}
-
-
-def test_a_command_from_a_stored_plan_of_0_2_still_starts_and_stops(host):
-    """test_upgrade.py has the containers that the releases themselves started."""
-    wrapper = ["/usr/lib/kvtierd/bin/python", "-m", "kvtierd.engines.docker_run", "--name", "old"]
-    wrapper += ["--stop-seconds", "0", "--if-present", "/missing", "--"]
-    run = ["run", "--rm", "--name", "old", "--net=host", "-v", "/missing:/missing:ro", "-e", "A"]
-    host.run("systemd-run", "--unit=old", "--collect", "--setenv=A=1", *wrapper, *run, IMAGE, "sleep", "600")
-    host.until(lambda: first_processes(host).get("old"))
-    assert host.run("docker", "exec", "old", "printenv", "A") == "1\n"
-    host.run("systemctl", "stop", "old")
-    assert host.containers() == {}
-    assert not host.path("/missing").exists()

@@ -55,7 +55,7 @@ class BenefitWatch:
             self._trackers[unit_id] = BenefitTracker()
         status = self._pool.status
         lookups = None
-        if status is not None and status.timed_lookups is not None:  # not from an endpoint of version 0.1.0
+        if status is not None and status.timed_lookups is not None:
             lookups = status.timed_lookups, status.lookup_microseconds / 1e6
         self._trackers[unit_id].record_scrape(
             sample.at_seconds,

@@ -26,7 +26,7 @@ from kvtierd.plan.record import Record
 
 READ_SECONDS = 300.0
 MAX_FILES = 10_000
-VERSION = 3  # of identities; version 2, which kvtierd 0.4 to 0.6 make, has only samples of the weights
+VERSION = 3  # of identities; version 2 has only samples of the weights
 _LONG_ROPE = re.compile(r"longrope|long_factor")
 _COMMIT = re.compile(r"[0-9a-f]{40}")
 
@@ -88,7 +88,7 @@ class WeightsIdentity:
     weights_v3: str = ""  # the id of all their bytes, or ``UNNAMED_WEIGHTS``
     shared_v3: str = ""
     covered_v3: tuple[str, ...] = ()  # the ids in ``shared_v3``; none if no other engine has its keys
-    version: int = 1  # of the identity in its keys
+    version: int = 0  # of the identity in its keys; 0: no start is recorded
     provisional: str = ""  # the ids of version 2, and the options
     in_keys: str = ""  # that, and the ids of version 3
     delivery: Delivery = "start"
@@ -254,7 +254,7 @@ def describe_unreadable(why: str) -> str:
 
 def _hash_samples(weights: tuple[str, ...], files: Fingerprints, image: str) -> str:
     """Returns the id of version 2, in which weights without files count by their name."""
-    # Hosts compare this id, also with those of kvtierd 0.6.
+    # Hosts compare this id, so its form must not change.
     parts: list[object] = []
     for path in weights:
         if path not in files:

@@ -44,6 +44,10 @@ class ContainerWatch:
         self._spec = spec
         self._on_change = on_change
         self._options = wrapper_options(spec.argv)
+        self._owner = self._options.get("--owner", "")
+        self._pid_file = StateFile(
+            Path(self._owner, CONTAINER_PROCESS.name.replace("*", spec.id)), CONTAINER_PROCESS
+        )
         # The container's name and the docker program. ``UnitSampler`` creates a watch only for a unit that has them.
         self._name, self._docker = container_of(spec.argv) or ("", "")
         self._note = ""
@@ -102,7 +106,7 @@ class ContainerWatch:
 
     async def _remove_until_gone(self, end: ProcessExit) -> None:
         """Removes a container that may have outlived its wrapper, with retries; ``problem`` is set meanwhile."""
-        # A wrapper that ended by itself has seen its container end. That of 0.2.0 gave up on a hung docker.
+        # A wrapper that ended by itself has seen its container end, unless an exception ended it.
         while end.code is None or self.first_pid():
             self.problem = self.problem or f"its wrapper has ended ({end.describe()}); stopping its container"
             with survive_errors(f"removing the container of {self._spec.id}"):
@@ -143,7 +147,7 @@ class ContainerWatch:
     def _inspect_own_container(self) -> ContainerState | None:
         """Asks docker for the container's state; ``None`` if the container is missing or has another owner."""
         state = containers.inspect_container(self._name, self._docker, self._spec.user)
-        return state if state is not None and state.belongs_to(self._options.get("--owner")) else None
+        return state if state is not None and state.owner == self._owner else None
 
     def _describe_ignored_limits(self, state: ContainerState) -> str:
         """Returns a note on the memory and CPU limits that docker has not applied, or ""."""
@@ -156,19 +160,11 @@ class ContainerWatch:
             return ""
         return f"docker does not enforce {' and '.join(lost)}: the host lacks the cgroup controller"
 
-    def _pid_file(self) -> StateFile | None:
-        """Returns the state file for the container's pid; ``None`` if the wrapper has no ``--owner``."""
-        owner = self._options.get("--owner")
-        name = CONTAINER_PROCESS.name.replace("*", self._spec.id)
-        return StateFile(Path(owner, name), CONTAINER_PROCESS) if owner else None
-
     def _store_pid(self, pid: int) -> None:
         """Writes the container's pid and start time to a file for a later daemon. Write errors are ignored."""
-        file = self._pid_file()
-        stat = procfs.read_stat(pid)
-        if file and stat:
+        if stat := procfs.read_stat(pid):
             with suppress_and_log("storing the pid of a container", StateError):
-                file.write({"instance": self.instance, "pid": pid, "start_ticks": stat.start_ticks})
+                self._pid_file.write({"instance": self.instance, "pid": pid, "start_ticks": stat.start_ticks})
 
     def _load_pid(self) -> int:
         """Returns the container's pid that an earlier daemon stored for this run, if still alive; else 0."""
@@ -177,5 +173,4 @@ class ContainerWatch:
             process = procfs.find_process(stored["pid"], stored["start_ticks"])
             return process.pid if process and stored["instance"] == self.instance else 0
 
-        file = self._pid_file()
-        return file.load(live_pid_or_zero, 0) if file else 0
+        return self._pid_file.load(live_pid_or_zero, 0)

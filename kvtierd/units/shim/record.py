@@ -11,7 +11,7 @@ spec_digest, log_inode, log_offset, stop_signal, stop_timeout_seconds, watch, se
 last_lines``. ``secret_files`` are paths: no secret is ever in a record.
 ``exit`` is ``null`` or ``{code, signal, at_unix_seconds, requested}``; code and signal are both ``null`` when nobody
 saw the end.
-Fields are only ever added: a daemon has to understand the shims that an older one started.
+Fields are only ever added: shims keep running through an upgrade.
 
 Imports little on purpose, like all of the shim.
 """

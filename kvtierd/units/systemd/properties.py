@@ -42,7 +42,7 @@ _OPTIONAL = frozenset({
 })  # fmt: skip
 _UNKNOWN = re.compile(r"Cannot set property (\w+), or unknown property")
 _UNIT_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,127}")
-# Must match ``ServiceMarker.text``, also that of earlier releases, whose units keep running after an upgrade.
+# Must match ``ServiceMarker.text``, which must not change: units keep running through an upgrade.
 _MARKER = re.compile(r"kvtierd unit of (?P<owner>.+) \(spec (?P<digest>\S*), start (?P<token>[0-9a-f]+)\)")
 # What systemd adds to the environment of a service by itself, up to version 257.
 _ADDED_VARIABLES = frozenset({

@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from kvtierd.cluster.peers.facts import OLD_KEYS, EngineKeys, NodeFacts, key_notes
+from kvtierd.cluster.peers.facts import EngineKeys, NodeFacts, key_notes
 from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
 from kvtierd.engines import start_weights
 from kvtierd.plan.model import IDENTITY_MARK, KeyPlan
@@ -209,7 +209,6 @@ def test_engines_whose_weights_are_not_compared_are_named_across_nodes():
     assert note.startswith("e on a, e on b may share blocks")
     assert notes(unchecked._replace(stated="1"), unchecked._replace(stated="1")) == []
     assert notes(unchecked._replace(stated="1"), unchecked._replace(stated="2")) == [note]
-    assert notes(EngineKeys("e", OLD_KEYS), EngineKeys("e", OLD_KEYS)) == []
     assert notes(EngineKeys("e"), EngineKeys("e", problem="Permission denied"))[0].endswith(
         "Permission denied"
     )
