@@ -29,7 +29,6 @@ SEVERITIES: Final[tuple[Severity, ...]] = ("ok", "note", "unknown", "warn", "fai
 
 CHECK_SECONDS: Final = 6.0
 COMMAND_SECONDS: Final = 4.0
-DOES_NOT_APPLY: Final = "does not apply"
 
 
 class Outcome(NamedTuple):
@@ -44,6 +43,10 @@ class UnitFailure(Outcome):
     """A failure that blocks the start of only these units. A subclass, since plugins unpack an ``Outcome`` in three."""
 
     units: frozenset[str] = frozenset()
+
+
+class NotApplicable(Outcome):
+    """The outcome of a check that does not apply to this host."""
 
 
 def units_at_fault(outcome: Outcome) -> frozenset[str]:
@@ -83,7 +86,7 @@ def unknown(found: str, fix: str = "") -> Outcome:
 
 def absent(reason: str) -> Outcome:
     """Returns an ``ok`` outcome which says that the check does not apply to this host."""
-    return Outcome("ok", f"{DOES_NOT_APPLY}: {reason}")
+    return NotApplicable("ok", f"does not apply: {reason}")
 
 
 def worst(outcomes: Iterable[Outcome], good: str) -> Outcome:
@@ -212,6 +215,14 @@ class CheckContext:
         result: NodePlan | None = await self.once("plan", make_plan)
         return result
 
+    async def plan_findings(self, *codes: str) -> list[Outcome]:
+        """Returns a failure for each of the plan's refusals with one of these codes, and a warning for each such note."""
+        plan = await self.plan()
+        if plan is None:
+            return []
+        failures = [fail(refusal.message, refusal.hint) for refusal in plan.refusals if refusal.code in codes]
+        return failures + [warn(remark.message) for remark in plan.notes if remark.code in codes]
+
     async def look(self, what: str, function: Callable[[], T]) -> T:
         """Runs a blocking function in a thread with a deadline: a file may be a pipe or on a dead mount.
 
@@ -304,4 +315,4 @@ class Group:
         return register_check
 
 
-Patient = CheckContext  # its name in the released plugin API
+Patient = CheckContext  # docs/plugins.md shows both names

@@ -16,8 +16,9 @@ from kvtierd.errors import HostError
 from kvtierd.host.mounted_paths import inspect_path
 from kvtierd.host.software.interpreters import probe_interpreter
 from kvtierd.models.cache import read_model_cache
+from kvtierd.plan.environment import find_start_environment
 from kvtierd.plan.inventory import MemcacheInstall
-from kvtierd.plan.model import UnitSpec
+from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.settings.engine import EngineSettings
 
 PACKAGES: Final = ("sglang", "vllm", "vllm-ascend")
@@ -26,9 +27,29 @@ _SERVICE_PATH: Final = ("/usr/local/bin", "/usr/bin", "/bin", "/usr/local/sbin")
 
 
 async def engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
-    """Returns the command lines of the given and the planned engines, with known versions, cached for all checks."""
-    lines: tuple[EngineLine, ...] = await context.once("engine-lines", lambda: _load_engine_lines(context))
-    return lines
+    """Returns the command lines of the given and the planned engines, with known versions, cached for all checks.
+
+    A command that is not recognised as an engine's is left out.
+    """
+    lines = [
+        await given_line(context),
+        *[await planned_line(context, u) for u in await planned_engines(context)],
+    ]
+    return tuple(filter(None, lines))
+
+
+async def given_line(context: CheckContext) -> EngineLine | None:
+    """Returns the engine's command line that was given after ``--``, or ``None``."""
+    parsed = read_line(context.engine_argv, "the command line", "given")
+    return await _complete_line(context, parsed, None)
+
+
+async def planned_line(context: CheckContext, unit: UnitSpec) -> EngineLine | None:
+    """Returns a planned engine's command line; ``None`` unless it is vLLM's or SGLang's."""
+    engines = context.settings.engine if context.settings else ()
+    configured = next((engine for engine in engines if engine.name == unit.name), None)
+    parsed = read_line(unit.argv, f"engine {unit.name}", "plan", unit.env)
+    return await _complete_line(context, parsed, configured)
 
 
 async def running_engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
@@ -44,32 +65,32 @@ async def running_engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
     return tuple(lines)
 
 
-async def planned_engines(context: CheckContext) -> tuple[UnitSpec, ...]:
-    """Returns the plan's engine units; none if there is no plan, which another check explains."""
+async def plan_if_possible(context: CheckContext) -> NodePlan | None:
+    """Returns the plan; ``None`` if there is none, which the check settings.plan explains."""
     try:
-        plan = await context.plan()
+        return await context.plan()
     except CannotTellError:
-        return ()
+        return None
+
+
+async def planned_engines(context: CheckContext) -> tuple[UnitSpec, ...]:
+    """Returns the plan's engine units; none without a plan."""
+    plan = await plan_if_possible(context)
     return () if plan is None else tuple(unit for unit in plan.units if unit.kind == "engine")
 
 
-async def _load_engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
-    """Parses the given and the planned engine commands, and adds each model's kind and the packages' versions.
+async def _complete_line(
+    context: CheckContext, parsed: EngineLine | None, configured: EngineSettings | None
+) -> EngineLine | None:
+    """Returns the line with its model's kind and its packages' versions, which are looked up once for all checks."""
+    if parsed is None:
+        return None
 
-    A command that is not recognised as an engine's is left out.
-    """
-    candidates = [read_line(context.engine_argv, "the command line", "given")]
-    # "engine NAME" is not only for messages: ``_find_engine_settings`` finds the engine's settings by it.
-    candidates += [
-        read_line(unit.argv, f"engine {unit.name}", "plan", unit.env)
-        for unit in await planned_engines(context)
-    ]
-    lines = []
-    for candidate in candidates:
-        if candidate is not None:
-            line = await _with_model_kind(context, candidate)
-            lines.append(await _with_versions(context, line))
-    return tuple(lines)
+    async def look_up() -> EngineLine:
+        return await _with_versions(context, await _with_model_kind(context, parsed), configured)
+
+    line: EngineLine = await context.once(("engine-line", parsed.who), look_up)
+    return line
 
 
 async def _with_model_kind(context: CheckContext, line: EngineLine) -> EngineLine:
@@ -90,38 +111,35 @@ async def _with_model_kind(context: CheckContext, line: EngineLine) -> EngineLin
     return dataclasses.replace(line, hybrid_by_config=cache.is_hybrid, cache_by_config=cache)
 
 
-async def _with_versions(context: CheckContext, line: EngineLine) -> EngineLine:
+async def _with_versions(
+    context: CheckContext, line: EngineLine, configured: EngineSettings | None
+) -> EngineLine:
     """Returns the line with its interpreter and its packages' versions, probing the interpreter if needed.
 
     A version in the settings overrides the installed version. A given ``docker`` command gets no interpreter, and only
-    the versions that the command itself shows.
+    the versions that the command itself shows. A planned container has the versions of its image.
     """
     docker = read_docker_line(context.engine_argv) if line.source == "given" else None
     if docker is not None:
         # What is installed on the host says nothing about the image.
         return dataclasses.replace(line, python=None, versions=docker.versions, docker=docker)
     python = line.python
-    if python is None or "/" not in python:
-        program = python or line.kind
-        python = await context.look(f"programs named {program}", lambda: _find_interpreter(context, program))
-    configured = _find_engine_settings(context, line)
-    user = configured.user if configured else None
-    install = await _find_installed_packages(context, python, user) if python else None
+    if context.settings and configured and configured.runner == "docker":
+        install = find_start_environment(context.settings, configured, await context.inventory()).install
+    else:
+        if python is None or "/" not in python:
+            program = python or line.kind
+            python = await context.look(
+                f"programs named {program}", lambda: _find_interpreter(context, program)
+            )
+        user = configured.user if configured else None
+        install = await _find_installed_packages(context, python, user) if python else None
     versions = dict(install.packages) if install else {}
     if configured is not None and configured.version is not None:
         package = configured.plugin if configured.plugin in PACKAGES else "vllm"
         versions[package] = configured.version
     memcache = install.memcache_version if install else None
     return dataclasses.replace(line, python=python, versions=versions, memcache=memcache)
-
-
-def _find_engine_settings(context: CheckContext, line: EngineLine) -> EngineSettings | None:
-    """Returns the ``[[engine]]`` that the line was planned from, or ``None``."""
-    engines = context.settings.engine if context.settings else ()
-    for engine in engines:
-        if line.who == f"engine {engine.name}":
-            return engine
-    return None
 
 
 async def _find_installed_packages(

@@ -1,16 +1,15 @@
 """Loads ``known_issues.toml``, the table of known bugs in specific versions of third-party software.
 
-An issue applies if the component's version is in ``versions`` and every condition in ``when`` is true; a condition that
-the settings do not determine leaves the result undecided.
+An issue applies if the component's version is in ``versions`` and the node meets every condition in ``when``. What depends
+on how an engine is set up is for its plugin to judge.
 """
 
 from __future__ import annotations
 
-import json
 import re
 import tomllib
 from importlib import resources
-from typing import Annotated, Any, Final, Literal, Self
+from typing import Annotated, Final, Literal, Self
 
 from packaging.specifiers import InvalidSpecifier, SpecifierSet
 from packaging.version import InvalidVersion, Version
@@ -20,22 +19,11 @@ from kvtierd.errors import UsageError
 from kvtierd.settings import Settings
 
 FILE: Final = "known_issues.toml"
-Component = Literal["memcache", "vllm", "vllm-ascend", "sglang", "driver", "cann"]
+Component = Literal["memcache", "vllm", "sglang", "driver", "cann"]
 
 CONDITIONS: Final = {
-    "pool": "an engine uses the pool",
-    "pipeline": "pipeline parallelism",
-    "hybrid-model": "a model with hybrid attention",
     "multi-host": "several hosts",
-    "prefill-decode": "prefill and decode apart",
-    "recompute": "kv_load_failure_policy = recompute",
     "direct": "engines talk to the MetaService themselves (endpoint = direct)",
-    "ssd": "the SSD tier",
-    "l2": "host memory as the engine's second tier",
-    "container": "engines in containers",
-    "ascend-scheduler-config": "ascend_scheduler_config in the engine's options",
-    "torchair-graph-config": "torchair_graph_config in the engine's options",
-    "mooncake": "the backend mooncake",
 }
 """The conditions allowed in ``when``, with their descriptions."""
 
@@ -157,43 +145,7 @@ def parse_lenient_version(text: str) -> Version | None:
 
 
 def evaluate_conditions(settings: Settings | None) -> dict[str, bool]:
-    """Evaluates the ``when`` conditions; those that the settings do not determine are omitted."""
+    """Evaluates the ``when`` conditions; none without settings."""
     if settings is None:
         return {}
-    options = [json.dumps(engine.args, default=str) for engine in settings.engine]
-    return {
-        "pool": any(_uses_pool(engine.args, engine.role) for engine in settings.engine),
-        "pipeline": any(
-            _parallel_size(e.args, "pipeline-parallel-size", "pp-size", "pp") > 1 for e in settings.engine
-        ),
-        "multi-host": len(settings.cluster.nodes) > 1,
-        "prefill-decode": any(engine.role != "both" for engine in settings.engine),
-        "recompute": any('"recompute"' in text for text in options),
-        "direct": settings.meta.endpoint == "direct",
-        "ssd": bool(settings.pool.ssd)
-        or settings.meta.local_conf.get("ock.mmc.local_service.storage.enabled", "").lower() == "true",
-        "l2": any(engine.l2 for engine in settings.engine),
-        "container": any(engine.runner == "docker" for engine in settings.engine),
-        "ascend-scheduler-config": any("ascend_scheduler_config" in text for text in options),
-        "torchair-graph-config": any("torchair_graph_config" in text for text in options),
-        "mooncake": any("mooncake" in text.lower() for text in options),
-    }
-
-
-def _uses_pool(args: dict[str, Any], role: str) -> bool:
-    """Returns whether an engine uses the pool: its role is not decode, and its option ``l3`` is not off."""
-    switch = args.get("l3")
-    is_off = switch is False or switch == "off"
-    return role != "decode" and not is_off
-
-
-def _parallel_size(args: dict[str, Any], *names: str) -> int:
-    """Returns the first of the named options that is set, as an integer; 1 if none is set or it is no number."""
-    for name in names:
-        value = args.get(name, args.get(name.replace("-", "_")))
-        if value is not None:
-            try:
-                return int(value)
-            except (TypeError, ValueError):
-                return 1
-    return 1
+    return {"multi-host": len(settings.cluster.nodes) > 1, "direct": settings.meta.endpoint == "direct"}

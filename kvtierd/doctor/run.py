@@ -13,10 +13,10 @@ from kvtierd.base.foreign import DeadlineCalls, describe_exception
 from kvtierd.base.secrets.redact import redact
 from kvtierd.checks import (
     CHECK_SECONDS,
-    DOES_NOT_APPLY,
     CannotTellError,
     Check,
     CheckContext,
+    NotApplicable,
     Outcome,
     Severity,
     absent,
@@ -82,7 +82,7 @@ async def run_checks(
     tasks = [asyncio.create_task(_run_one_check(context, check, calls, deadline)) for check in chosen]
     outcomes = await asyncio.gather(*tasks)
     if context.settings_problems:  # only the settings could tell whether a check applies
-        outcomes = [NO_SETTINGS if o.found.startswith(DOES_NOT_APPLY) else o for o in outcomes]
+        outcomes = [NO_SETTINGS if isinstance(o, NotApplicable) else o for o in outcomes]
     return tuple(CheckResult(check, _redact_outcome(o)) for check, o in zip(chosen, outcomes, strict=True))
 
 

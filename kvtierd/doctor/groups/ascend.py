@@ -67,10 +67,9 @@ def check_driver_location(context: CheckContext) -> Outcome:
     Fails otherwise.
     """
     ascend = find_ascend(context.view)
-    driver_problems = [problem for problem in ascend.problems if "CANN" not in problem]
-    if driver_problems:
+    if ascend.driver_problems:
         fix = "" if context.view.exists(INSTALL_INFO) else _MOUNT_INSTALL_INFO
-        return fail("; ".join(driver_problems), fix)
+        return fail("; ".join(ascend.driver_problems), fix)
     installation = ascend.install
     version = installation.driver_version or "version unknown"
     return ok(f"{version} ({installation.driver_inner_version}) in {installation.driver_home}/driver")
@@ -175,8 +174,7 @@ async def check_memcache_minimums(context: CheckContext) -> Outcome:
         warn(unmet.found, f"if kvtierctl trial fails, {unmet.remedy}")
         for unmet in find_unmet_minimums(inventory, protocol, firmware_info.get("Version", ""))
     ]
-    if plan is not None:
-        outcomes += [warn(remark.message) for remark in plan.notes if remark.code == ABOVE_LIMIT]
+    outcomes += await context.plan_findings(ABOVE_LIMIT)
     return worst(outcomes, f"nothing is known to be below the minimums for {protocol}")
 
 
@@ -194,7 +192,7 @@ async def check_cann(context: CheckContext) -> Outcome:
     Fails otherwise, or only warns without settings. Notes the problems of a CANN that was found.
     """
     ascend = await context.look("ascend.cann", lambda: find_ascend(context.view))
-    cann_problems = "; ".join(problem for problem in ascend.problems if "CANN" in problem)
+    cann_problems = "; ".join(ascend.cann_problems)
     home = ascend.install.cann_home
     version = ascend.install.cann_version
     if home is not None:

@@ -19,6 +19,7 @@ from kvtierd.checks import (
     warn,
     worst,
 )
+from kvtierd.doctor.engine_lines import plan_if_possible
 from kvtierd.doctor.groups.ascend import GROUP, why_no_npus
 from kvtierd.doctor.host_files import container_mark
 from kvtierd.doctor.own_use import require_known_use
@@ -160,21 +161,14 @@ async def check_cards_available(context: CheckContext) -> Outcome:
     Fails for a blocked unit, and notes other unfit cards. Without a plan, only notes the cards that containers own.
     """
     require_known_use(context, "cards")
-    try:
-        plan = await context.plan()
-    except CannotTellError:  # reported by the check settings.plan
-        plan = None
+    plan = await plan_if_possible(context)
     if plan is None:
         owners = (owner_fault(npu, frozenset()) for npu in (await context.inventory()).npus)
-        return _worst_with_all_findings(
-            [note(fault) for fault in owners if fault], "does not apply: no engine is planned"
-        )
+        faults = "; ".join(filter(None, owners))
+        return note(faults) if faults else absent("no engine is planned")
     units = [unit for unit in plan.units if unit.devices]
-    outcomes = [fail(f"{unit.name}: {unit.blocked}") for unit in units if unit.blocked]
-    waiting = tuple(f"{unit.id} " for unit in units if unit.blocked)
-    outcomes += [
-        note(n.message) for n in plan.notes if n.code == "card.unfit" and not n.message.startswith(waiting)
-    ]
+    report = fail if any(unit.blocked for unit in units) else note
+    outcomes = [report(remark.message) for remark in plan.notes if remark.code == "card.unfit"]
     engines = [unit for unit in units if unit.kind == "engine"]
     if not engines and not outcomes:
         return absent("no engine is planned")

@@ -22,9 +22,9 @@ from kvtierd.checks import (
     warn,
     worst,
 )
-from kvtierd.command_lines.engine import EngineLine, version_of
+from kvtierd.command_lines.engine import EngineLine
 from kvtierd.command_lines.unknown_parts import PASTE_ARTIFACT
-from kvtierd.doctor.engine_lines import engine_lines, running_engine_lines
+from kvtierd.doctor.engine_lines import engine_lines, given_line, running_engine_lines
 from kvtierd.errors import PluginError
 from kvtierd.host.view import READ_LIMIT_BYTES
 from kvtierd.mmc_conf.parse import parse_conf
@@ -36,7 +36,6 @@ GROUP = Group("engine")
 DEFAULT_METRICS_PORT: Final = 8000
 NO_ENGINE_REASON: Final = "no engine is planned, and no command line was given"
 _PACKAGES: Final = {"vllm": "vllm-ascend", "sglang": "sglang"}  # also the names of their drivers
-_MEMCACHE_RECONNECTS_SINCE: Final = (1, 1)
 
 
 async def check_with_driver_rule(context: CheckContext, name: str, kind: str, does_not_apply: str) -> Outcome:
@@ -45,10 +44,10 @@ async def check_with_driver_rule(context: CheckContext, name: str, kind: str, do
     Does not apply if the rule yields nothing. Unknown if the plugin is missing or too old.
     """
     lines = [line for line in await engine_lines(context) if line.kind == kind]
-    return _combine_outcomes(await _run_driver_rule(context, name, lines), does_not_apply)
+    return _combine_outcomes(await run_driver_rule(context, name, lines), does_not_apply)
 
 
-async def _run_driver_rule(context: CheckContext, name: str, lines: Sequence[EngineLine]) -> list[Outcome]:
+async def run_driver_rule(context: CheckContext, name: str, lines: Sequence[EngineLine]) -> list[Outcome]:
     """Returns the outcomes of each driver's rule ``name`` for these lines; unknown if a plugin is missing or old.
 
     A driver that has rules, but not this rule, gives no outcome.
@@ -112,7 +111,7 @@ async def check_command_line(context: CheckContext) -> Outcome:
         outcomes.append(ok(_describe_engine(line)))
         if "config" in line.flags:
             outcomes.append(note(f"{line.who}: options in {line.flags['config']} are not checked"))
-    return _combine_outcomes(outcomes + await _run_driver_rule(context, "command", lines), NO_ENGINE_REASON)
+    return _combine_outcomes(outcomes + await run_driver_rule(context, "command", lines), NO_ENGINE_REASON)
 
 
 @GROUP.check(
@@ -128,7 +127,7 @@ async def check_options(context: CheckContext) -> Outcome:
     Fails for what the installed engine itself rejects, and warns of other problems. Unknown without an
     option list. Does not apply without a given engine.
     """
-    line = next((line for line in await engine_lines(context) if line.source == "given"), None)
+    line = await given_line(context)
     if line is None:
         return absent("no command line of an engine was given")
     package = _PACKAGES[line.kind]
@@ -166,23 +165,13 @@ def _describe_engine(line: EngineLine) -> str:
     fix='let kvtierd set these options, and state the version in [[engine]], such as version = "0.23.0"',
 )
 async def check_versions(context: CheckContext) -> Outcome:
-    """vLLM, vllm-ascend, MemCache and the connector's option names are compatible.
+    """vLLM, vllm-ascend and the connector's option names are compatible.
 
-    The drivers' rule ``versions`` judges that. The check also warns of a MemCache that is too old to reconnect.
+    The drivers' rule ``versions`` judges that.
     """
     lines = await engine_lines(context)
-    outcomes: list[Outcome] = []
-    for line in lines:
-        outcomes.append(ok(f"{line.who}: {_describe_versions(line)}"))
-        memcache = version_of(line.memcache)
-        if line.uses_memcache and memcache is not None and memcache < _MEMCACHE_RECONNECTS_SINCE:
-            outcomes.append(
-                warn(
-                    f"{line.who}: MemCache {line.memcache} does not reconnect when the MetaService is restarted",
-                    "pip install 'memcache-hybrid>=1.1', or restart the engines after each change of master",
-                )
-            )
-    return _combine_outcomes(outcomes + await _run_driver_rule(context, "versions", lines), NO_ENGINE_REASON)
+    outcomes = [ok(f"{line.who}: {_describe_versions(line)}") for line in lines]
+    return _combine_outcomes(outcomes + await run_driver_rule(context, "versions", lines), NO_ENGINE_REASON)
 
 
 def _describe_versions(line: EngineLine) -> str:
@@ -199,7 +188,7 @@ def _describe_versions(line: EngineLine) -> str:
     fix="use tensor or data parallelism (--pipeline-parallel-size 1), or vllm-ascend 0.23 or later",
 )
 async def check_pipeline_parallelism(context: CheckContext) -> Outcome:
-    """The vLLM given after ``--`` has one pipeline stage, or a version that takes more with MemCache.
+    """Each vLLM with the pool has one pipeline stage, or a version that takes more with MemCache.
 
     Returns the worst outcome of the vLLM driver's rule ``pipeline``.
     """
@@ -295,7 +284,7 @@ async def check_lookup_port(context: CheckContext) -> Outcome:
     Returns the worst outcome of the driver's rule ``lookup-port``. Applies only to engines with vllm-ascend's store.
     """
     lines = (*await engine_lines(context), *await running_engine_lines(context))
-    outcomes = await _run_driver_rule(
+    outcomes = await run_driver_rule(
         context, "lookup-port", [line for line in lines if line.store is not None]
     )
     return _combine_outcomes(outcomes, "no engine uses vllm-ascend's store")
@@ -311,16 +300,9 @@ async def check_lookup_port(context: CheckContext) -> Outcome:
 async def check_prefix_reuse(context: CheckContext) -> Outcome:
     """Prefix caching is on, and the block size and model allow hits.
 
-    The drivers' rule ``reuse`` judges that. The check also notes a hybrid model, but only reports the block size.
+    Returns the worst outcome of the drivers' rule ``reuse``.
     """
-    lines = await engine_lines(context)
-    outcomes = await _run_driver_rule(context, "reuse", lines)
-    for line in lines:
-        block = line.number("block-size", 0) or line.number("page-size", 0)
-        outcomes.append(ok(f"{line.who}: blocks of {block or 'the default size'}"))
-        if line.hybrid:
-            limit = "its blocks may be much larger, and nothing below a block is reused"
-            outcomes.append(note(f"{line.who}: {line.model} is hybrid: {limit}"))
+    outcomes = await run_driver_rule(context, "reuse", await engine_lines(context))
     return _combine_outcomes(outcomes, NO_ENGINE_REASON)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from kvtierd.base.wording import pluralize
 from kvtierd.checks import CheckContext, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.command_lines.engine import EngineLine
-from kvtierd.doctor.engine_lines import engine_lines, planned_engines
+from kvtierd.doctor.engine_lines import given_line, planned_engines, planned_line
 from kvtierd.doctor.groups.engine import GROUP
 from kvtierd.doctor.processes import (
     SEED_VARIABLE,
@@ -36,18 +36,18 @@ async def check_hash_seed(context: CheckContext) -> Outcome:
     Fails for a seed with which Python does not start, and warns of a random seed or different seeds. A vLLM without a
     seed gives a warning if planned, and a note if given. Engines without a pool are left out.
     """
-    units = {f"engine {unit.name}": unit for unit in await planned_engines(context) if unit.uses_pool}
-    lines = []
-    for line in await engine_lines(context):
-        is_given_with_pool = line.source == "given" and (line.connectors or line.uses_memcache)
-        if line.who in units or is_given_with_pool:
-            lines.append(line)
-    if not lines:
+    engines: list[tuple[EngineLine, str | None]] = []  # each with its unit's id
+    given = await given_line(context)
+    if given is not None and (given.connectors or given.uses_memcache):
+        engines.append((given, None))
+    for unit in await planned_engines(context):
+        planned = await planned_line(context, unit)
+        if planned is not None and unit.uses_pool:
+            engines.append((planned, unit.id))
+    if not engines:
         return absent("no engine uses the pool")
-    ids = {who: unit.id for who, unit in units.items()}
-    outcomes = [
-        outcome for line in lines if (outcome := _find_seed_problem(line, ids.get(line.who))) is not None
-    ]
+    outcomes = [outcome for line, unit_id in engines if (outcome := _find_seed_problem(line, unit_id))]
+    lines = [line for line, _ in engines]
     seeds = {line.env[SEED_VARIABLE] for line in lines if SEED_VARIABLE in line.env}
     if len(seeds) > 1:
         detail = ", ".join(f"{line.who}: {line.env.get(SEED_VARIABLE, 'none')}" for line in lines)

@@ -202,13 +202,11 @@ async def check_user(context: CheckContext) -> Outcome:
     Warns otherwise, and if the gateway runs as kvtierd's user. Does not apply without a gateway on this node.
     """
     gateway = await _local_gateway(context)
-    if gateway is None or context.settings is None:
+    if gateway is None:
         return absent(NO_GATEWAY_REASON)
     if gateway.user is None:
         return warn("it runs as the user of kvtierd")
-    if gateway.user in context.settings.unit_users:
-        return warn(f"it runs as {gateway.user}, as other units do")
-    return ok(f"it runs as {gateway.user}")
+    return worst(await context.plan_findings("gateway.shared-user"), f"it runs as {gateway.user}")
 
 
 @GROUP.check(

@@ -1,14 +1,21 @@
-"""Checks the installed versions against the table of known issues."""
+"""Checks the versions in use against the table of known issues, and has the plugins judge their engines."""
 
 from __future__ import annotations
 
+from typing import get_args
+
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, warn, worst
-from kvtierd.doctor.known_issues import CONDITIONS, KnownIssue, evaluate_conditions, load_known_issues
-from kvtierd.plan.inventory import Inventory
-from kvtierd.settings import Settings
+from kvtierd.doctor.engine_lines import engine_lines, plan_if_possible
+from kvtierd.doctor.groups.engine import run_driver_rule
+from kvtierd.doctor.known_issues import (
+    CONDITIONS,
+    Component,
+    KnownIssue,
+    evaluate_conditions,
+    load_known_issues,
+)
 
 GROUP = Group("known")
-ENGINES = ("vllm", "vllm-ascend", "sglang")
 
 
 @GROUP.check(
@@ -16,19 +23,19 @@ ENGINES = ("vllm", "vllm-ascend", "sglang")
     title="Known upstream issues",
     why="These bugs have been reported in MemCache, the engines, the driver or CANN, and are hard to diagnose from"
     " their symptoms.",
-    fix="kvtierctl doctor --known-issues shows the whole table, with advice and where each was reported",
+    fix="kvtierctl doctor --known-issues shows the issues by version, with advice and where each was reported",
 )
 async def check_known_issues(context: CheckContext) -> Outcome:
     """No issue that kvtierd cannot work around affects these versions and settings.
 
-    Each such issue gives its own severity, or a note if its conditions are undecided. Does not apply if no version is
-    known.
+    Each such issue gives its own severity, or a note if its conditions are undecided. The drivers' rule ``known-issues``
+    adds those of each engine. Does not apply if no version is known and no engine has an issue.
     """
-    versions = installed_versions(await context.inventory(), context.settings)
-    if not versions:
+    versions = await _find_versions_in_use(context)
+    outcomes = await run_driver_rule(context, "known-issues", await engine_lines(context))
+    if not versions and not outcomes:
         return absent("no version of MemCache, an engine, driver or CANN is known")
     holds = evaluate_conditions(context.settings)
-    outcomes = []
     handled = 0
     for issue in load_known_issues():
         version = next((v for v in versions.get(issue.component, ()) if issue.affects_version(v)), None)
@@ -57,26 +64,23 @@ def _issue_outcome(issue: KnownIssue, version: str, undecided_conditions: list[s
     )
 
 
-def installed_versions(inventory: Inventory, settings: Settings | None) -> dict[str, list[str]]:
-    """Maps each component to its versions on this host: all that were detected, and all that the settings state."""
-    by_package: dict[str, dict[str, None]] = {}
-
-    def add_version(component: str, version: str | None) -> None:
-        """Records a version of the component, unless the version is unknown or recorded already."""
-        if version:
-            by_package.setdefault(component, {})[version] = None
-
-    for install in inventory.memcache:
-        add_version("memcache", install.memcache_version)
-        for name in ENGINES:
-            add_version(name, install.packages.get(name))
-    for start in inventory.environments:
-        add_version("memcache", start.install.memcache_version if start.install else None)
-    add_version("driver", inventory.ascend.driver_version)
-    add_version("cann", inventory.ascend.cann_version)
-    if settings is not None:
-        add_version("memcache", settings.meta.version)
-        for engine in settings.engine:
-            if engine.plugin in ENGINES:
-                add_version(engine.plugin, engine.version)
-    return {name: list(versions) for name, versions in by_package.items()}
+async def _find_versions_in_use(context: CheckContext) -> dict[str, list[str]]:
+    """Maps each component to the versions that the plan and the given engine use; without a plan, to all installed."""
+    inventory = await context.inventory()
+    plan = await plan_if_possible(context)
+    found: list[tuple[str, str | None]] = []
+    if plan is None:
+        for install in inventory.memcache:
+            found += [("memcache", install.memcache_version), *install.packages.items()]
+    elif plan.meta is not None:
+        found.append(("memcache", plan.memcache_version))
+    for line in await engine_lines(context):
+        found += line.versions.items()
+        if line.uses_memcache:
+            found.append(("memcache", line.memcache))
+    found += [("driver", inventory.ascend.driver_version), ("cann", inventory.ascend.cann_version)]
+    versions: dict[str, list[str]] = {}
+    for component, version in dict.fromkeys(found):
+        if version and component in get_args(Component):
+            versions.setdefault(component, []).append(version)
+    return versions

@@ -62,6 +62,7 @@ from kvtierd.quantities import format_duration, format_size
 from kvtierd.settings.cluster import TlsSettings
 
 GROUP = Group("memcache")
+_TLS_OF_SETTINGS = "[meta] tls"
 META_LOCK_FILE = "/tmp/mmc_meta_service.lock"
 MEMCACHE_LOG_DIRECTORY = "/var/log/memcache_hybrid"
 MEMFABRIC_LOG_DIRECTORY = "/var/log/memfabric_hybrid"
@@ -427,7 +428,7 @@ async def check_tls(context: CheckContext) -> Outcome:
     settings = context.settings
     if settings is not None and settings.meta.tls:
         cluster_tls = settings.cluster.tls
-        sets["[meta] tls"] = (cluster_tls.ca, cluster_tls.cert, cluster_tls.key)
+        sets[_TLS_OF_SETTINGS] = (cluster_tls.ca, cluster_tls.cert, cluster_tls.key)
     for conf in given_conf_files(context):
         entries = await context.look(str(conf.path), lambda conf=conf: read_conf_values(conf))  # type: ignore[misc]
         if entries.get(f"{TLS_CONF_PREFIX}.enable") == "true":
@@ -438,7 +439,7 @@ async def check_tls(context: CheckContext) -> Outcome:
         return absent("MemCache's TLS is off")
     outcomes: list[Outcome] = []
     for where, (ca, cert, key) in sets.items():
-        outcomes += await _tls_problems(context, where, ca, cert, key, copied=where == "[meta] tls")
+        outcomes += await _tls_problems(context, where, ca, cert, key, copied=where == _TLS_OF_SETTINGS)
     return worst(outcomes, ", ".join(sets))
 
 

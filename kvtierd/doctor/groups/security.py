@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import ipaddress
 import re
 from typing import Final
 
 from kvtierd.checks import (
-    CannotTellError,
     CheckContext,
     Group,
     Outcome,
@@ -18,13 +16,18 @@ from kvtierd.checks import (
     warn,
     worst,
 )
+from kvtierd.doctor.engine_lines import plan_if_possible
 from kvtierd.doctor.host_files import stat_file
+from kvtierd.plan.network.addresses import is_loopback
+from kvtierd.plan.network.closed_ports import list_closed_ports
+from kvtierd.plan.units import META_ID, engine_id
 from kvtierd.settings import Settings
 
 GROUP = Group("security")
 SETTINGS_FILE: Final = "/etc/kvtierd/kvtierd.toml"
 SETTINGS_DIRECTORIES: Final = ("/etc/kvtierd", "/etc/kvtierd/conf.d")
 SOCKET_MODE: Final = 0o660
+API_KEY_NAME: Final = re.compile(r"api[-_]?key", re.IGNORECASE)
 KEY_FILE_OPTION: Final = re.compile(r"^(?:ssl[-_]keyfile|.*[-_]key[-_](?:file|path))$")
 
 
@@ -228,8 +231,8 @@ async def check_listeners(context: CheckContext) -> Outcome:
 async def _loopback_only_ports(context: CheckContext) -> dict[int, str]:
     """Maps each port that must stay on loopback to its purpose; MemCache's two default ports without settings.
 
-    The ports of MetaService and config store are left out with TLS or in a cluster of direct clients, and the
-    exporter's port with TLS.
+    The clients' ports are left out with TLS or in a cluster of direct clients, and the exporter's port with TLS. The
+    plan names the MetaService's own.
     """
     settings = context.settings
     if settings is None:
@@ -238,19 +241,10 @@ async def _loopback_only_ports(context: CheckContext) -> dict[int, str]:
     ports = {meta.port: "MetaService", meta.config_store_port: "config store"}
     if meta.tls or (meta.endpoint == "direct" and settings.cluster.mode != "standalone"):
         ports = {}  # they are for other nodes, with TLS
-    else:
+    if plan := await plan_if_possible(context):
         ports |= {
-            meta.backend_port or meta.port + 1: "MetaService behind the endpoint",
-            meta.backend_config_store_port or meta.config_store_port + 1: "config store behind the endpoint",
+            use.port: use.purpose for use in plan.ports if use.unit == META_ID and is_loopback(use.address)
         }
-    try:
-        plan = await context.plan()
-    except CannotTellError:
-        plan = None
-    if meta.metrics_port is not None:
-        ports[meta.metrics_port] = "MetaService HTTP"
-    elif plan is not None and plan.meta is not None:
-        ports[int(plan.meta.metrics_url.rpartition(":")[2])] = "MetaService HTTP"
     if settings.observe.tls is None and settings.observe.exporter != "off":
         ports[int(settings.observe.exporter.rpartition(":")[2])] = "exporter"
     return ports
@@ -262,29 +256,26 @@ async def _loopback_only_ports(context: CheckContext) -> dict[int, str]:
     why="vLLM and SGLang have no authentication by default, so an engine on 0.0.0.0 serves anyone who reaches it.",
     fix="remove its host and put a gateway with a key in front, or give the engine an API key",
 )
-def check_engine_api(context: CheckContext) -> Outcome:
-    """Each engine listens on loopback, has an API key, or is behind a gateway's key.
+async def check_engine_api(context: CheckContext) -> Outcome:
+    """Each engine listens on loopback, has an API key, or has its port closed behind a gateway's key.
 
     Gives only a note otherwise. Does not apply without an engine in the settings.
     """
     settings = context.settings
-    if settings is None or not settings.engine:
+    plan = await context.plan()
+    if settings is None or plan is None or not settings.engine:
         return absent("the settings name no engine")
+    closed_units = {port.unit for port in list_closed_ports(settings, plan)}
     outcomes = []
     for engine in settings.engine:
-        keyed = engine.api_key_file is not None or any(
-            re.search(r"api[-_]?key", name, flags=re.IGNORECASE) for name in (*engine.args, *engine.env)
+        has_key = engine.api_key_file is not None or any(
+            map(API_KEY_NAME.search, (*engine.args, *engine.env))
         )
-        gateway = settings.gateway
-        is_closed = gateway is not None and gateway.api_key_file and gateway.model in {None, engine.model}
-        if not (_is_loopback(engine.host) or keyed or is_closed):
+        if not (_is_loopback(engine.host) or has_key or engine_id(engine.name) in closed_units):
             outcomes.append(note(f"{engine.name} listens on {engine.host} and has no API key"))
-    return worst(outcomes, ", ".join(f"{e.name} on {e.host}" for e in settings.engine))
+    return worst(outcomes, ", ".join(f"{engine.name} on {engine.host}" for engine in settings.engine))
 
 
 def _is_loopback(address: str) -> bool:
     """Returns whether the text is a loopback address, also IPv4-mapped, or "localhost". Resolves no name."""
-    try:
-        return ipaddress.ip_address(address.removeprefix("::ffff:")).is_loopback
-    except ValueError:
-        return address == "localhost"
+    return address == "localhost" or is_loopback(address.removeprefix("::ffff:"))

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok, unknown, warn
 from kvtierd.plan.validation import known_failures
+from kvtierd.settings import check_settings
+from kvtierd.settings.load import summarize_problems
 from kvtierd.settings.sources import unreadable_drop_ins
 
 GROUP = Group("settings")
@@ -31,8 +34,10 @@ def check_settings_valid(context: CheckContext) -> Outcome:
     main_file = context.settings_file.absolute()
     is_main_private = os.access(main_file, os.F_OK) and not os.access(main_file, os.R_OK, effective_ids=True)
     private = [main_file] if is_main_private else unreadable_drop_ins(main_file)
-    unread = tuple(f"{path}:" for path in private)
-    if mistakes := [problem for problem in context.settings_problems if not problem.startswith(unread)]:
+    problems = check_settings(main_file)[1] if context.settings_problems else ()
+    if mistakes := [
+        summarize_problems([problem]) for problem in problems if Path(problem.file) not in private
+    ]:
         return fail("\n".join(mistakes))
     if context.settings_problems:
         return unknown(

@@ -20,14 +20,21 @@ class AscendFindings(Record):
     """The installation that was found, and any problems with it."""
 
     install: AscendInstall
-    problems: tuple[str, ...] = ()
+    driver_problems: tuple[str, ...] = ()
+    cann_problems: tuple[str, ...] = ()
+
+    @property
+    def problems(self) -> tuple[str, ...]:
+        """Those of the driver, then those of CANN."""
+        return (*self.driver_problems, *self.cann_problems)
 
 
 def find_ascend(view: HostView) -> AscendFindings:
     """Returns the homes and versions of the driver and CANN. Never raises: what is missing is ``None`` and a problem."""
-    problems: list[str] = []
-    driver_home, driver = _find_driver(view, problems)
-    cann_home, cann_version = _find_newest_cann(view, driver_home, problems)
+    driver_problems: list[str] = []
+    cann_problems: list[str] = []
+    driver_home, driver = _find_driver(view, driver_problems)
+    cann_home, cann_version = _find_newest_cann(view, driver_home, cann_problems)
     install = AscendInstall(
         driver_home=driver_home,
         driver_version=driver.get("Version") or driver.get("package_version") or None,
@@ -35,7 +42,9 @@ def find_ascend(view: HostView) -> AscendFindings:
         cann_home=cann_home,
         cann_version=cann_version,
     )
-    return AscendFindings(install=install, problems=tuple(problems))
+    return AscendFindings(
+        install=install, driver_problems=tuple(driver_problems), cann_problems=tuple(cann_problems)
+    )
 
 
 def parse_info(text: str) -> dict[str, str]:

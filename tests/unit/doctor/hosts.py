@@ -39,9 +39,9 @@ def names() -> list[str]:
     return sorted(path.stem for path in HOSTS.glob("*.toml"))
 
 
-def examined(name: str, only: frozenset[str] = frozenset()) -> tuple[CheckResult, ...]:
-    """What doctor finds on this host."""
-    about = tomllib.loads((HOSTS / f"{name}.toml").read_text())
+def examined(name: str, only: frozenset[str] = frozenset(), **changes: object) -> tuple[CheckResult, ...]:
+    """What doctor finds on this host. ``changes`` replace keys of its ``NAME.toml``."""
+    about = tomllib.loads((HOSTS / f"{name}.toml").read_text()) | changes
     root = HOSTS / name
     with tempfile.TemporaryDirectory() as directory:
         settings = None

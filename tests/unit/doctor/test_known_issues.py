@@ -15,7 +15,7 @@ GOOD = """
 id = "vllm-something-breaks"
 component = "vllm"
 versions = ">=0.6.5,<0.8.5"
-when = ["pool"]
+when = ["direct"]
 severity = "warn"
 title = "Something breaks now and then"
 advice = "Do not let it break at all."
@@ -29,7 +29,6 @@ def test_the_table_is_valid_and_every_word_and_component_is_used():
     assert {issue.component for issue in issues} == {
         "memcache",
         "vllm",
-        "vllm-ascend",
         "sglang",
         "driver",
         "cann",
@@ -41,7 +40,7 @@ def test_the_table_is_valid_and_every_word_and_component_is_used():
     ("old", "new", "said"),
     [
         ('">=0.6.5,<0.8.5"', '"newer than 3"', "PEP 440"),
-        ('["pool"]', '["full moon"]', "full moon"),
+        ('["direct"]', '["full moon"]', "full moon"),
         ('"warn"', '"bad"', "severity"),
         ('component = "vllm"', 'component = "emacs"', "component"),
         ("vllm-project/vllm#1", "somebody told me", "source"),
@@ -98,18 +97,8 @@ def test_versions_as_driver_and_cann_write_them(text, read):
 
 
 def test_words_by_the_settings():
-    engine = {
-        "name": "q",
-        "plugin": "vllm-ascend",
-        "args": {"pipeline-parallel-size": 2, "kv": {"p": "recompute"}},
-    }
-    settings = Settings.model_validate(
-        {"pool": {"dram": "1GiB"}, "meta": {"endpoint": "direct"}, "engine": [engine]}
-    )
-    holds = evaluate_conditions(settings)
-    assert {word for word, true in holds.items() if true} == {"pool", "pipeline", "recompute", "direct"}
-    assert set(holds) <= set(CONDITIONS)
-    assert "hybrid-model" not in holds
+    settings = Settings.model_validate({"pool": {"dram": "1GiB"}, "meta": {"endpoint": "direct"}})
+    assert evaluate_conditions(settings) == {"direct": True, "multi-host": False}
     assert evaluate_conditions(None) == {}
 
 
@@ -117,7 +106,6 @@ def test_words_by_the_settings():
     ("issue", "with_it", "without"),
     [
         ("vllm-hybrid-size-wrong", "0.19.0", "0.32.0"),
-        ("vllm-ascend-pipeline-memcache", "0.22.1rc1", "0.23.0"),
         ("driver-segment-20g", "25.2.3", "25.5.0"),
     ],
 )
@@ -125,12 +113,3 @@ def test_what_upstream_has_fixed_is_said_of_older_versions_only(issue, with_it, 
     found = next(one for one in load_known_issues() if one.id == issue)
     assert found.affects_version(with_it)
     assert not found.affects_version(without)
-
-
-@pytest.mark.parametrize(
-    ("l3", "uses_pool"), [("off", False), (False, False), ("on", True), (True, True), ([], True)]
-)
-def test_an_engine_with_l3_off_does_not_use_the_pool(l3, uses_pool):
-    engine = {"name": "e", "plugin": "refengine", "args": {"l3": l3}}
-    settings = Settings.model_validate({"pool": {"dram": "1GiB"}, "engine": [engine]})
-    assert evaluate_conditions(settings)["pool"] is uses_pool

@@ -31,14 +31,20 @@ _BACKEND: Final = "hicache-storage-backend"
 _EXTRA: Final = "hicache-storage-backend-extra-config"
 _L2: Final = "enable-hierarchical-cache"
 _DECODE_OFFLOAD: Final = "disaggregation-decode-enable-offload-kvcache"
+_LARGEST_PINNED_GB: Final = 200
 
 
 async def check_reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that the radix cache is on.
 
-    Yields for each line that turns it off a failure if it has L2, else a note; nothing for the others.
+    Yields for each line that turns it off a failure if it has L2, else a note. A hybrid model yields a note too.
     """
     for line in lines:
+        yield ok(f"{line.who}: blocks of {line.number('page-size', 0) or 'the default size'}")
+        if line.hybrid:
+            yield note(
+                f"{line.who}: {line.model} is hybrid: its blocks may be much larger, and nothing below a block is reused"
+            )
         if "disable-radix-cache" not in line.flags:
             continue
         if _L2 not in line.flags:
@@ -163,10 +169,32 @@ def _count_local_ranks(line: EngineLine) -> int:
     return -(-ranks // max(1, line.number("nnodes", 1)))
 
 
+async def check_known_issues(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
+    """Yields the reported issues of SGLang that concern each engine, and that no other rule finds."""
+    has_npus = bool((await context.inventory()).npus)
+    for line in lines:
+        if line.uses_memcache:
+            yield note(
+                f"{line.who}: a hit in L3 that is longer than L2 is cut to L2's size (SGLang 40193)",
+                "make l2 at least as large as the longest prompt's KV",
+            )
+            yield note(
+                f"{line.who}: write_through does not always store everything before a flush (SGLang 39444)",
+                "wait until sglang:backuped_tokens_total stands still before you flush or measure",
+            )
+        if has_npus and _L2 in line.flags and line.number("hicache-size", 0) > _LARGEST_PINNED_GB:
+            yield note(
+                f"{line.who}: CANN fails with 207001 to pin more than about {_LARGEST_PINNED_GB} GB at once"
+                " (LMCache-Ascend 242)",
+                f"keep l2 divided by the ranks below {_LARGEST_PINNED_GB} GB",
+            )
+
+
 RULES: Final[Mapping[str, CommandRule]] = {
     "reuse": check_reuse,
     "sglang-report": check_reporting,
     "sglang-storage": check_storage,
     "sglang-policy": check_storage_policies,
     "hicache-size": check_l2_size,
+    "known-issues": check_known_issues,
 }

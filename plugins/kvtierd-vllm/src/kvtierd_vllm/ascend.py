@@ -41,6 +41,7 @@ from kvtierd_vllm.forms import (
 from kvtierd_vllm.hosts import PartPlacement, count_workers, follower_readiness, place_part
 from kvtierd_vllm.importing import import_command
 from kvtierd_vllm.known_failures import (
+    find_garbling_failure,
     find_layerwise_failure,
     find_recompute_failure,
     find_split_failure,
@@ -62,6 +63,7 @@ from kvtierd_vllm.pool_faults import (
     failed_load_outcome,
     find_hazards,
     layerwise_conf_file,
+    loads_asynchronously,
     note_skipped_saves,
     with_safe_loads,
 )
@@ -175,6 +177,8 @@ class VllmAscendDriver(VllmServer):
             env = with_guard_env(context, env)
         note_load_guard_option(args_by_name, remarks)
         _check_failure_policy(context, options, transfer, remarks)
+        if uses_pool_itself and workers and guard is None:
+            _check_unguarded_loads(context, options, remarks)
         _check_split(context, options, remarks)
         check_env(context, remarks)
         args = _drop_removed_switches(context, remarks)
@@ -371,6 +375,15 @@ def _check_failure_policy(
     if transfer is None or transfer.kv_load_failure_policy != "recompute" or is_name_overruled:
         return
     if failure := find_recompute_failure(context.version, context.model_cache):
+        failure.add_to(remarks)
+
+
+def _check_unguarded_loads(context: EngineContext, options: TransferOptions, remarks: Remarks) -> None:
+    """Adds a note if vLLM's own recomputation of a failed load can garble the text."""
+    failure = find_garbling_failure(
+        options_in_effect(context), loads_asynchronously=loads_asynchronously(options)
+    )
+    if failure and options.kv_load_failure_policy == "recompute":
         failure.add_to(remarks)
 
 

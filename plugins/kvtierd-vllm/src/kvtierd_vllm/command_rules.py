@@ -23,7 +23,11 @@ from kvtierd.plugin_api import (
 )
 from kvtierd_vllm.forms import LOOKUP_PORT_SINCE, NEW_STORE_SINCE, parse_release
 from kvtierd_vllm.known_failures import (
+    RECOMPUTE_ENDS_START,
+    RECOMPUTE_GARBLES,
+    STAGES_FAIL,
     KnownFailure,
+    find_garbling_failure,
     find_layerwise_failure,
     find_recompute_failure,
     find_stage_failure,
@@ -33,6 +37,7 @@ from kvtierd_vllm.transfer import ROLES
 
 CVE_FLOOR: Final = (0, 8, 5)  # of vLLM, for CVE-2025-32444 and CVE-2025-29783
 SMALLEST_REUSED_BLOCK: Final = 128
+_DROPPED_CONFIG_SINCE: Final = {"ascend_scheduler_config": (0, 12), "torchair_graph_config": (0, 13)}
 
 
 async def check_transfer_config(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
@@ -119,33 +124,35 @@ def _check_store_options(line: EngineLine, ascend_version: tuple[int, ...] | Non
             yield warn(f"{line.who}: vllm-ascend {shown} ignores kv_load_failure_policy")
 
 
-async def check_pipeline(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
-    """Checks that a given engine with the pool has one pipeline stage, or a version that supports more.
+async def check_pipeline(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
+    """Checks that each engine with the pool has one pipeline stage, or a version that supports more.
 
-    Yields ok, a failure, or a warning for an unknown version, for the first such engine. Yields ok if only planned or
-    running engines use the pool, and nothing if none does.
+    Yields ok for each such engine, and a failure, or a warning for an unknown version. The plan judges its own engines.
     """
-    users = [line for line in lines if line.store is not None]
-    line = next((line for line in users if line.source == "given"), None)
-    if line is None:
-        if users:
-            yield ok("the plan checks its own engines")
-        return
-    stages = line.number("pipeline-parallel-size", 1)
-    version = line.versions.get("vllm-ascend")
-    if failure := find_stage_failure(version, line.flags):
-        yield _report_failure(line, failure)
-    elif stages > 1:
-        yield ok(f"{line.who}: {stages} pipeline stages with vllm-ascend {version}")
-    else:
-        yield ok(f"one stage ({line.who})")
+    for line in (line for line in lines if line.store is not None):
+        stages = line.number("pipeline-parallel-size", 1)
+        version = line.versions.get("vllm-ascend")
+        if line.source != "plan" and (failure := find_stage_failure(version, line.flags)):
+            yield _report_failure(line, failure)
+        elif stages > 1:
+            yield ok(f"{line.who}: {stages} pipeline stages with vllm-ascend {version}")
+        else:
+            yield ok(f"one stage ({line.who})")
+    for outcome in await _ask_plan(lines, context, STAGES_FAIL):
+        yield outcome
 
 
-async def check_failure_policy(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
+async def _ask_plan(lines: Sequence[EngineLine], context: CheckContext, *codes: str) -> list[Outcome]:
+    """Returns the plan's findings with these codes. A given line is judged even if no plan can be made."""
+    has_planned_line = any(line.source == "plan" for line in lines)
+    return await context.plan_findings(*codes) if has_planned_line else []
+
+
+async def check_failure_policy(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that ``kv_load_failure_policy`` is on the outermost connector and safe to use.
 
     Yields ok for each line with a connector, and a warning for a policy on an inner one. A line that is not planned
-    also yields the outcomes of ``_check_loads``.
+    also yields the outcomes of ``_check_loads``. The plan judges its own engines, since it knows more of them.
     """
     for line in (line for line in lines if line.connectors):
         outer, *inner = line.connectors
@@ -156,20 +163,22 @@ async def check_failure_policy(lines: Sequence[EngineLine], _: CheckContext) -> 
                 f"{line.who}: kv_load_failure_policy on an inner connector has no effect",
                 "write it beside the MultiConnector's kv_role",
             )
-        if line.source != "plan":  # the plan has its own notes, and knows more of the model
+        if line.source != "plan":
             for outcome in _check_loads(line, policy):
                 yield outcome
+    for outcome in await _ask_plan(lines, context, RECOMPUTE_ENDS_START, RECOMPUTE_GARBLES):
+        yield outcome
 
 
 def _check_loads(line: EngineLine, policy: str) -> Iterator[Outcome]:
     """Yields a warning for loads that can hang the engine or garble its text, and a failure if it would not start."""
     version = line.versions.get("vllm-ascend")
     store = line.store or {}
-    is_asynchronous = store.get("load_async") and not store.get("use_layerwise")
+    is_asynchronous = bool(store.get("load_async") and not store.get("use_layerwise"))
     role = next(
         (name for name, kv_role in ROLES.items() if kv_role == line.connectors[0].get("kv_role")), "both"
     )
-    # An engine that 0.6.0 or earlier has started may have a connector that prevents the deadlock.
+    # An engine that 0.6.0 has started may have its GuardedAscendStoreConnector, which prevents the deadlock.
     is_guarded = any("Guarded" in str(connector.get("kv_connector")) for connector in line.connectors)
     if (
         is_asynchronous
@@ -179,10 +188,10 @@ def _check_loads(line: EngineLine, policy: str) -> Iterator[Outcome]:
         yield warn(f"{line.who}: {deadlock}", "remove load_async")
     if policy != "recompute":
         return
-    if failure := find_recompute_failure(version, line.model_cache):
+    if (failure := find_recompute_failure(version, line.model_cache)) or (
+        store and (failure := find_garbling_failure(line.flags, loads_asynchronously=is_asynchronous))
+    ):
         yield _report_failure(line, failure)
-    elif store and not is_asynchronous and "no-async-scheduling" not in line.flags:
-        yield warn(f"{line.who}: recompute after synchronous loads, with asynchronous scheduling")
 
 
 async def check_lookup_port(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
@@ -210,10 +219,11 @@ async def check_lookup_port(lines: Sequence[EngineLine], _: CheckContext) -> Asy
 async def check_reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
     """Checks that prefix caching is on, and that blocks are large enough to be reused.
 
-    Yields a warning for small blocks on vllm-ascend, a note if prefix caching is off, and nothing if all is well.
+    Yields a warning for small blocks on vllm-ascend, and a note if prefix caching is off or the model is hybrid.
     """
     for line in lines:
         block = line.number("block-size", 0)
+        yield ok(f"{line.who}: blocks of {block or 'the default size'}")
         if 0 < block < SMALLEST_REUSED_BLOCK and "vllm-ascend" in line.versions:
             yield warn(
                 f"{line.who}: vllm-ascend reuses nothing with blocks of {block} (issue 732)",
@@ -221,6 +231,11 @@ async def check_reuse(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIter
             )
         if "no-enable-prefix-caching" in line.flags:
             yield note(f"{line.who}: prefix caching is off, so L1 keeps nothing from one request to the next")
+        if line.hybrid:
+            yield note(
+                f"{line.who}: {line.model} is hybrid: its blocks may be much larger, and nothing below a block is reused",
+                "test with prompts of several blocks; vLLM 0.32 has --prefix-match-unit for shorter ones (vLLM 53749)",
+            )
 
 
 async def check_advisories(lines: Sequence[EngineLine], _: CheckContext) -> AsyncIterator[Outcome]:
@@ -241,6 +256,57 @@ async def check_advisories(lines: Sequence[EngineLine], _: CheckContext) -> Asyn
             yield ok(f"vLLM is {'.'.join(map(str, CVE_FLOOR))} or later")
 
 
+async def check_known_issues(lines: Sequence[EngineLine], context: CheckContext) -> AsyncIterator[Outcome]:
+    """Yields the reported issues of vllm-ascend that concern each engine, and that no other rule finds."""
+    has_several_hosts = context.settings is not None and len(context.settings.cluster.nodes) > 1
+    for line in lines:
+        for outcome in (
+            *_find_pool_issues(line, has_several_hosts=has_several_hosts),
+            *_find_dropped_config(line),
+        ):
+            yield outcome
+
+
+def _find_pool_issues(line: EngineLine, *, has_several_hosts: bool) -> Iterator[Outcome]:
+    if line.store is None:
+        return
+    outer = line.connectors[0]
+    is_prefill = outer.get("kv_role") == ROLES["prefill"]
+    yield note(
+        f"{line.who}: it asks the pool for blocks that L1 has already, which can cost half of the time to first token"
+        " (vllm-ascend 15222)",
+        "measure with and without the pool (kvtierctl bench)",
+    )
+    # A planned engine has the pool guard, which recomputes such a load, or else the plan's note that it has none.
+    if line.source != "plan" and outer.get("kv_load_failure_policy") != "recompute":
+        yield note(
+            f"{line.who}: a key that is evicted between lookup and load fails the request (vllm-ascend 10561)",
+            "keep the pool large enough that evictions are rare; [meta] lease_ttl protects keys that were looked up",
+        )
+    if is_prefill:
+        yield warn(
+            f"{line.who}: a put that fails on one rank puts the ranks out of step and ends it (vllm-ascend 14106)",
+            "give the pool headroom, and run several prefill engines",
+        )
+    if is_prefill and has_several_hosts:
+        yield note(
+            f"{line.who}: prefill and decode on four hosts with the pool stopped answering (vllm-ascend 15927)",
+            "test such a set-up under load before it serves, and watch for requests that never end",
+        )
+
+
+def _find_dropped_config(line: EngineLine) -> Iterator[Outcome]:
+    """Yields a warning for a dropped table that is written with dots. In JSON, the engine's profile finds it."""
+    version = line.versions.get("vllm-ascend")
+    release = parse_release(version)
+    for table, since in _DROPPED_CONFIG_SINCE.items():
+        is_set = any(flag.startswith(f"additional-config.{table}") for flag in line.flags)
+        if is_set and release is not None and release >= since:
+            yield warn(
+                f"{line.who}: vllm-ascend {version} does not read {table}", "remove it from additional-config"
+            )
+
+
 RULES: Final[Mapping[str, CommandRule]] = {
     "command": check_transfer_config,
     "versions": check_versions,
@@ -249,4 +315,5 @@ RULES: Final[Mapping[str, CommandRule]] = {
     "lookup-port": check_lookup_port,
     "reuse": check_reuse,
     "advisories": check_advisories,
+    "known-issues": check_known_issues,
 }

@@ -13,6 +13,10 @@ from kvtierd_vllm.arguments import read_count, read_table
 from kvtierd_vllm.forms import parse_release
 from kvtierd_vllm.transfer import DEFAULT_CONNECTOR, OPTIONS_KEY, TransferOptions
 
+STAGES_FAIL: Final = "engine.pipeline-parallel"
+RECOMPUTE_ENDS_START: Final = "engine.recompute-hybrid"
+RECOMPUTE_GARBLES: Final = "engine.recompute-garbles"
+
 _KEYS_HAVE_STAGE_SINCE: Final = (0, 23)
 _REJECTS_RECURRENT_RECOMPUTE_SINCE: Final = (0, 21)
 _ASKS_FOR_PIECEWISE_GRAPHS_SINCE: Final = (0, 18)
@@ -42,7 +46,7 @@ def find_stage_failure(version: str | None, options: Mapping[str, Any]) -> Known
     if stages == 1 or (release is not None and release >= _KEYS_HAVE_STAGE_SINCE):
         return None
     return KnownFailure(
-        "engine.pipeline-parallel",
+        STAGES_FAIL,
         f"pipeline-parallel-size is {stages}: before 0.23, the memcache back end of vllm-ascend does not work with it",
         "use tensor or data parallelism, or vllm-ascend 0.23 or later",
         is_certain=release is not None,
@@ -56,10 +60,23 @@ def find_recompute_failure(version: str | None, model: ModelCache) -> KnownFailu
         return None
     evidence = "has" if model.family else "by its name has"
     return KnownFailure(
-        "engine.recompute-hybrid",
+        RECOMPUTE_ENDS_START,
         f'the model {evidence} recurrent layers, with which kv_load_failure_policy = "recompute" ends the start',
         'write kv_load_failure_policy = "fail"',
         is_certain=bool(model.family) and release is not None,
+    )
+
+
+def find_garbling_failure(options: Mapping[str, Any], *, loads_asynchronously: bool) -> KnownFailure | None:
+    """Returns a warning if the policy "recompute" can garble the text of an engine that has no pool guard."""
+    schedules_in_step = "no-async-scheduling" in options or options.get("async-scheduling") is False
+    if loads_asynchronously or schedules_in_step:
+        return None
+    return KnownFailure(
+        RECOMPUTE_GARBLES,
+        "recompute after synchronous loads, with asynchronous scheduling, can garble the text (vllm-ascend 12522)",
+        'write kv_load_failure_policy = "fail"',
+        is_certain=False,
     )
 
 

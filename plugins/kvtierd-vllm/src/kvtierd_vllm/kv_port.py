@@ -21,7 +21,7 @@ KV_PORT_PURPOSE: Final = (
 _FIRST_RANDOM_PORT: Final = 20000
 _RANDOM_PORTS_PER_DIE: Final = 1000
 _PORTS_PER_ENGINE: Final = 100
-_PORT_BEFORE_0_4: Final = 20001
+_FIRST_MULTI_HOST_PORT: Final = 20001
 
 
 def default_kv_port(context: EngineContext) -> int:
@@ -30,8 +30,8 @@ def default_kv_port(context: EngineContext) -> int:
     An engine with ``nnodes`` above 1 gets a fixed port by its index.
     """
     if read_count(with_canonical_names(context.args), "nnodes", Remarks()) > 1:
-        # Its parts need the same port, and this node knows neither the others' release nor their earlier plans.
-        return _PORT_BEFORE_0_4 + _PORTS_PER_ENGINE * context.index
+        # Its parts need the same port, and this node does not know the others' earlier plans.
+        return _FIRST_MULTI_HOST_PORT + _PORTS_PER_ENGINE * context.index
     earlier = {
         name: ports[KV_PORT_PURPOSE]
         for name, ports in context.earlier_ports.items()

@@ -65,7 +65,7 @@ def with_safe_loads(context: EngineContext, options: TransferOptions, remarks: R
         options = options.model_copy(update={"load_async": True})
     # vLLM garbles the text when it recomputes a synchronous or layer-wise load (vLLM issue 49250).
     stores = (options, *_operator_store_options(options))
-    recomputes = can_recompute and all(_loads_asynchronously(store) for store in stores)
+    recomputes = can_recompute and all(loads_asynchronously(store) for store in stores)
     return options.model_copy(
         update={"kv_load_failure_policy": wanted or ("recompute" if recomputes else "fail")}
     )
@@ -135,7 +135,7 @@ def _may_end_engine(context: EngineContext, options: TransferOptions) -> bool:
     """
     if options.use_layerwise and is_hybrid(context, options) is not False:
         return True
-    return not _loads_asynchronously(options) and _has_early_copies(options)
+    return not loads_asynchronously(options) and _has_early_copies(options)
 
 
 def _has_early_copies(options: TransferOptions) -> bool:
@@ -222,6 +222,6 @@ def is_hybrid(context: EngineContext, options: TransferOptions) -> bool | None:
     return context.model_cache.is_hybrid
 
 
-def _loads_asynchronously(options: TransferOptions) -> bool:
+def loads_asynchronously(options: TransferOptions) -> bool:
     """Returns whether ``load_async`` is on and ``use_layerwise`` is not."""
     return bool(options.load_async and not options.use_layerwise)

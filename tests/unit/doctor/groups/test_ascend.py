@@ -278,3 +278,9 @@ def test_protocol_against_chips(tmp_path, protocol, name, severity):
     settings = {"node": {"series": "auto"}, "pool": {"dram": "8GiB", "protocol": protocol}}
     outcome = examined("ascend.protocol", tmp_path, inventory=host(npus=npus(8, name)), settings=settings)
     assert outcome.severity == severity
+
+
+def test_a_problem_of_the_driver_is_not_taken_for_one_of_cann_by_its_words(tmp_path):
+    written(tmp_path, {"/etc/ascend_install.info": "Driver_Install_Path_Param=/opt/CANN\n"})
+    assert examined("ascend.driver", tmp_path).severity == "fail"
+    assert "version.info" not in examined("ascend.cann", tmp_path).found

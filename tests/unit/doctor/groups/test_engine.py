@@ -96,7 +96,6 @@ def test_layerwise_transfer_needs_graphs_cut_at_the_layers(tmp_path, version, op
         ({"vllm_ascend": "0.13.0"}, "lookup_rpc_port", "note", "6229"),
         ({"vllm_ascend": "0.13.0"}, "mooncake_rpc_port", "note", "6229"),
         ({"vllm": "0.22.1", "vllm_ascend": "0.23.0"}, "lookup_rpc_port", "warn", "with vllm 0.22.1"),
-        ({"memcache": "1.0.4", "vllm_ascend": "0.23.0"}, "lookup_rpc_port", "warn", "MemCache 1.0.4"),
         ({}, "lookup_rpc_port", "unknown", "vllm-ascend"),
     ],
 )
@@ -474,3 +473,27 @@ def test_the_lookup_port_of_a_running_engine_is_found_behind_its_guard(tmp_path)
     process(tmp_path, 20, 1, "vllm", *vllm(transfer=None), env=[variable])
     process(tmp_path, 21, 1, "vllm", *vllm())
     assert look("lookup-port", tmp_path, ()).severity == "fail"
+
+
+@pytest.mark.parametrize(("memcache", "severity"), [("1.0.4", "warn"), ("1.3.0", "note")])
+def test_a_memcache_that_does_not_register_again_is_a_known_issue(tmp_path, memcache, severity):
+    outcome = examined("known.issues", tmp_path, argv=vllm(), inventory=installed(memcache))
+    assert outcome.severity == severity
+
+
+def test_an_interpreter_that_the_plan_does_not_use_has_no_issues(tmp_path):
+    assert examined("known.issues", tmp_path, inventory=installed("1.0.4")).severity == "warn"
+    assert examined("known.issues", tmp_path, inventory=installed("1.0.4"), plan=planned()).severity == "ok"
+
+
+@pytest.mark.parametrize(("policy", "is_named"), [("fail", True), ("recompute", False)])
+def test_an_eviction_before_the_load_fails_a_request_unless_it_is_recomputed(tmp_path, policy, is_named):
+    argv = vllm(transfer=STORE | {"kv_load_failure_policy": policy})
+    assert ("10561" in examined("known.issues", tmp_path, argv=argv).found) is is_named
+
+
+@pytest.mark.parametrize(("size_gb", "is_named"), [("200", False), ("201", True)])
+def test_cann_pins_only_so_much_for_a_rank_of_sglang(tmp_path, size_gb, is_named):
+    argv = ("sglang", "serve", "/w/m", "--enable-hierarchical-cache", "--hicache-size", size_gb)
+    outcome = examined("known.issues", tmp_path, argv=argv, inventory=host(npus=npus(1)))
+    assert ("207001" in outcome.found) is is_named

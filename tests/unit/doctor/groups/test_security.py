@@ -1,5 +1,9 @@
 import pytest
 
+from kvtierd.plan.inventory import PortOwner
+from kvtierd.plan.model import PortUse
+from kvtierd.plan.units import META_ID
+from tests.unit.doctor import fake_host
 from tests.unit.doctor.groups.small_host import SmallHost
 
 CLUSTER = """[node]
@@ -68,7 +72,7 @@ def test_the_settings_file(host, line, severity):
 @pytest.mark.parametrize(
     ("address", "port", "severity"),
     [
-        ("00000000", 5000, "warn"), ("0100007F", 5000, "ok"), ("0100000A", 6001, "warn"), ("00000000", 22, "ok"),
+        ("00000000", 5000, "warn"), ("0100007F", 5000, "ok"), ("0100000A", 6000, "warn"), ("00000000", 22, "ok"),
         ("00000000", 9476, "warn"),
     ],
 )  # fmt: skip
@@ -77,10 +81,14 @@ def test_listeners_beyond_loopback(host, address, port, severity):
     assert host.find("security.listeners", settings='[node]\nseries = "emulated"\n').severity == severity
 
 
-@pytest.mark.parametrize(
-    ("line", "severity"),
-    [("", "note"), ('api_key_file = "/etc/a.key"', "ok"), ('[gateway]\napi_key_file = "/etc/a.key"', "ok")],
-)
-def test_a_key_file_counts_as_an_engines_api_key(host, line, severity):
-    engine = f'[[engine]]\nname = "a"\nplugin = "x"\nmodel = "/m"\nhost = "0.0.0.0"\n{line}\n'
-    assert host.find("security.engine-api", settings=engine).severity == severity
+@pytest.mark.parametrize(("port", "severity"), [(6002, "warn"), (6001, "ok")])
+def test_the_meta_services_own_ports_are_those_of_the_plan(tmp_path, port, severity):
+    moved = PortUse(port=6002, address="127.0.0.1", unit=META_ID, purpose="config store")
+    outcome = fake_host.examined(
+        "security.listeners",
+        tmp_path,
+        inventory=fake_host.host(ports_in_use=(PortOwner(port=port, address="10.0.0.7"),)),
+        plan=fake_host.planned(ports=(moved,)),
+        settings={"pool": {"dram": "1GiB"}},
+    )
+    assert outcome.severity == severity
