@@ -7,6 +7,7 @@ readers can do without needs neither.
 from __future__ import annotations
 
 from kvtierd.base.migrations import migrate_plan, migrate_unit
+from kvtierd.base.migrations_engines import migrate_engine_parts, migrate_identities
 from kvtierd.base.migrations_rollout import migrate_changes, migrate_gateway_workers, migrate_restarts
 from kvtierd.base.state_file import StateFormat
 
@@ -132,6 +133,7 @@ IDENTITIES = StateFormat(
     "identities.json",
     holds="hashes of weight files, and the identity in each engine's keys",
     when_lost="the files are read again, and an engine that has no pool needs a restart to get it",
+    migrations=(migrate_identities,),
 )
 GOOD_SETTINGS = StateFormat(
     "good-settings.json",
@@ -182,6 +184,7 @@ ENGINE_PARTS = StateFormat(
     "engine-parts.json",
     holds="which runs of a multi-host engine's parts belong together, and the last start or stop of an operator",
     when_lost="the parts that run now count as belonging together",
+    migrations=(migrate_engine_parts,),
 )
 CONTAINER_PROCESS = StateFormat(
     "container-*.json",

@@ -140,5 +140,4 @@ class HandoverWatch:
         if planned is None:
             return None
         running = self._node.supervisor.running_spec(planned)
-        setup = running.setup or planned.setup  # 0.3.0 has recorded none
-        return running if setup is not None and setup.role == "decode" else None
+        return running if running.setup is not None and running.setup.role == "decode" else None

@@ -292,9 +292,9 @@ def _read_pairings(stored: dict[str, Any]) -> dict[str, Pairing]:
         unit: Pairing(
             instance=str(fields["instance"]),
             partners=dict(fields["partners"]),
-            has_served=bool(fields.get("has_served", True)),  # as releases before 0.5.0 took it
+            has_served=bool(fields["has_served"]),
             options=str(fields["options"]),
-            weights=str(fields.get("weights", "")),
+            weights=str(fields["weights"]),
             order=str(fields["order"]),
             order_number=int(fields["order_number"]),
         )

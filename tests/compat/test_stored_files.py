@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from kvtierd.base.events import EventLog
+from kvtierd.base.migrations_engines import migrate_engine_parts
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import BOOT, GATEWAY_ACCESS, HEALING, RESTARTS, TRAFFIC, TRIAL
 from kvtierd.cluster import coordination
@@ -414,7 +415,7 @@ def test_the_weights_and_partners_of_an_engine_on_two_hosts(sample: str, digest:
     spec: Any = SimpleNamespace(id="kvtier-engine-ref", digest=digest)
     assert IdentityStore(tmp_path, pytest.fail).identity_at_start(spec).in_keys == "7346ded9e70aa9e6c4ce6f86"
     stored = json.loads((tmp_path / "engine-parts.json").read_text())
-    pairing = multi_host._read_pairings(stored)[spec.id]
+    pairing = multi_host._read_pairings(migrate_engine_parts(stored))[spec.id]
     assert list(lost(stored["parts"][spec.id], dataclasses.asdict(pairing))) == []
 
 
