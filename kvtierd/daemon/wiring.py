@@ -625,8 +625,8 @@ class Wiring:
 
     def _why_proof_waits(self, unit_id: str) -> str:
         """Returns why the pool would give the engine's probes no hit now, or ""."""
-        if self.identity.is_pending(unit_id):
-            return "its weights are being hashed"
+        if why := self.identity.why_pending(unit_id):
+            return why
         if self.healer.incidents.open:
             return "wrong blocks are being removed"
         pool_view = self.pool.pool_view

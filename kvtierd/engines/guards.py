@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.wording import unit_name
 from kvtierd.cluster.peers.facts import PartRun
 from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan, UnitSpec
 
 NOT_LOADED = "it has not loaded kvtierd's pool guard"
+POOL_LOST = ProblemKind(
+    "engine.pool-lost", "An engine serves without the pool, since its guard does not work."
+)
 
 
 class GuardWatch:
@@ -70,18 +74,18 @@ class GuardWatch:
         others = self._other_parts(spec.id).values()
         return bool(others) and all(run is not None and run.state in {"ready", "degraded"} for run in others)
 
-    def problems(self) -> list[str]:
+    def problems(self) -> list[Problem]:
         """Returns a problem for each engine that serves without the pool for the sake of its guard."""
         return [
-            f"{unit} serves without the pool: {cause}; {self._advise(unit, cause)}"
+            POOL_LOST(f"{unit} serves without the pool", cause=cause, hint=self._advise(unit), unit=unit)
             for (unit, _), cause in sorted(self._node.guards.lost.items())
         ]
 
-    def _advise(self, unit: str, cause: str) -> str:
+    def _advise(self, unit: str) -> str:
         name = unit_name(unit)
         if self._node.guards.is_left_over(unit):
             return f"remove it, and run kvtierctl restart {name}"
-        if cause == NOT_LOADED:
+        if not self._node.guards.report_of(unit).cause:  # no guard has reported
             return (
                 f"kvtierctl logs {name} may say why, and kvtierctl apply writes the guard's files again;"
                 f" then run kvtierctl restart {name}"

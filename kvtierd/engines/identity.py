@@ -12,6 +12,7 @@ import math
 from collections.abc import Callable, Iterator
 
 from kvtierd.base.clock import monotonic_seconds
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job
 from kvtierd.cluster.peers.facts import NO_IDENTITY, UNNAMED_WEIGHTS, EngineKeys, key_notes
 from kvtierd.engines.identity_rules import complete_identity, list_ids_on_disk, mix_ids
@@ -49,6 +50,11 @@ OTHER_VERSION = "another of its parts has keys of version 2"
 PARTNER_DIFFERS = (
     "another of its parts, or a prefill or decode engine of its model, has started with other keys"
 )
+WEIGHTS_DIFFER = ProblemKind(
+    "engine.weights-differ",
+    "Parts of an engine, or prefill and decode engines of a model, have loaded different weights.",
+    is_cluster_wide=True,
+)
 
 
 class IdentityController:
@@ -74,7 +80,7 @@ class IdentityController:
         self._old_keys = old_keys
         self.local_keys: tuple[EngineKeys, ...] = ()
         self._key_notes: list[str] = []
-        self._problems: list[str] = []
+        self._problems: list[Problem] = []
         self._identities = identities
         self._loads = loads
         self._node = node
@@ -91,13 +97,14 @@ class IdentityController:
         """Which engines have no pool yet, which share no blocks, and whose keys may clash."""
         return [*(f"{unit} {wait}" for unit, wait in sorted(self._late.waits.items())), *self._key_notes]
 
-    def problems(self) -> list[str]:
-        """Returns a message for each pair of partners that run with different weights."""
+    def problems(self) -> list[Problem]:
+        """Returns a problem for each pair of partners that run with different weights."""
         return list(self._problems)
 
-    def is_pending(self, unit_id: str) -> bool:
-        """Returns whether this running engine has no pool, or saves nothing, because its identity is not done."""
-        return unit_id in self._late.waits
+    def why_pending(self, unit_id: str) -> str:
+        """Returns why this running engine has no pool yet, or saves nothing, for lack of an identity; else ""."""
+        wait = self._late.waits.get(unit_id)
+        return f"it {wait}" if wait else ""
 
     def cancel(self) -> None:
         self._late.cancel()
@@ -151,9 +158,8 @@ class IdentityController:
             return
         self._check_at_seconds = monotonic_seconds() + POLL_SECONDS
         self._key_notes = key_notes(self._partners.keys_in_cluster())
-        self._problems = sorted(
-            {problem for spec in engines for problem in self._describe_weight_mismatches(spec)}
-        )
+        mismatches = {problem for spec in engines for problem in self._describe_weight_mismatches(spec)}
+        self._problems = sorted(mismatches, key=lambda problem: problem.subject)
         for spec in engines:
             if spec.kv_keys and (self._differing_versions(spec) or self._has_newer_version_than_a_part(spec)):
                 job = self._checks.setdefault(spec.id, Job(f"keys of {spec.id}"))
@@ -321,8 +327,8 @@ class IdentityController:
             if _are_different(keys.weight_ids(version).running, partner.weight_ids(version).running)
         }
 
-    def _describe_weight_mismatches(self, spec: UnitSpec) -> Iterator[str]:
-        """Yields a message for each partner that has loaded other weights than this engine."""
+    def _describe_weight_mismatches(self, spec: UnitSpec) -> Iterator[Problem]:
+        """Yields a problem for each partner that has loaded other weights than this engine."""
         keys = self._keys_of(spec)
         for name, partner in self._partners.keys_of(spec):
             if any(
@@ -330,10 +336,11 @@ class IdentityController:
                 for version in (SAMPLES, VERSION)
             ):
                 both = " and ".join(sorted([f"{spec.id} on {self._node.name}", f"{partner.unit} on {name}"]))
-                yield (
-                    f"{both} work together but have loaded different weights, so their answers may be wrong;"
-                    " make the copies equal and restart the engine whose copy has changed,"
-                    " or give both one weights_id if they differ on purpose"
+                yield WEIGHTS_DIFFER(
+                    f"{both} work together but have loaded different weights, so their answers may be wrong",
+                    hint="make the copies equal and restart the engine whose copy has changed,"
+                    " or give both one weights_id if they differ on purpose",
+                    subject=both,
                 )
 
     def _shared_id(self, spec: UnitSpec, version: int) -> str:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.wording import state_sentence, unit_name
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.client import call_engine
@@ -19,6 +20,8 @@ from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.model import HttpCall, UnitSpec
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.rank_release import release_before_attach
+
+L3_DETACHED = ProblemKind("engine.l3-detached", "A rule has detached an engine from the pool.")
 
 
 class L3Control:
@@ -43,13 +46,16 @@ class L3Control:
         self._has_replaced_weights = has_replaced_weights
         self._locks: dict[str, asyncio.Lock] = {}
 
-    def problems(self) -> list[str]:
+    def problems(self) -> list[Problem]:
         """Returns a problem for each running engine whose L3 a rule has detached. What an operator detached is none."""
         detached = self._node.detached
         running = [view for view in self._node.supervisor.views() if view.pid is not None]
         return [
-            f"{view.id} runs without L3, which a rule has detached; kvtierctl why names the cause,"
-            f" and kvtierctl l3 attach {unit_name(view.id)} joins the pool anew"
+            L3_DETACHED(
+                f"{view.id} runs without L3, which a rule has detached",
+                hint=f"kvtierctl why names the cause, and kvtierctl l3 attach {unit_name(view.id)} joins the pool anew",
+                unit=view.id,
+            )
             for view in running
             if detached.is_detached(view.id, view.instance) and detached.detached_by(view.id) == POLICY
         ]

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.http import fetch_text
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job, next_tick
+from kvtierd.base.wording import unit_name
 from kvtierd.cluster.peers.facts import Incident
 from kvtierd.engines.benefit.watch import BenefitWatch
 from kvtierd.engines.handovers import HandoverWatch
@@ -22,6 +24,12 @@ from kvtierd.node.state import Node
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.model import NodePlan
 from kvtierd.pool.link import PoolLink
+
+METRICS_UNREADABLE = ProblemKind("engine.metrics-unreadable", "An engine's metrics cannot be read.")
+OUTPUT_UNREADABLE = ProblemKind("engine.output-unreadable", "An engine's plugin fails to read its output.")
+CRASH_UNCONFIRMED = ProblemKind(
+    "engine.crash-unconfirmed", "An engine's log has a fatal error, but the engine still answers."
+)
 
 
 class EngineMonitor:
@@ -86,14 +94,30 @@ class EngineMonitor:
                 targets[unit.id] = ScrapeTarget(unit.id, unit.metrics_urls, driver, view.instance)
         self._scraping.start(self.scraper.scrape, targets)
 
-    def problems(self) -> list[str]:
-        """Returns a message for each engine whose metrics or output cannot be read, or that outlives a logged crash."""
-        sources = (
-            self.scraper.problems,
-            self.lines.problems,
-            self.lines.unconfirmed_crashes(monotonic_seconds()),
-        )
-        return [f"{unit}: {text}" for problems in sources for unit, text in sorted(problems.items())]
+    def problems(self) -> Iterator[Problem]:
+        """Yields a problem for each engine whose metrics or output cannot be read, or that outlives a logged crash."""
+        for unit, cause in sorted(self.scraper.problems.items()):
+            yield METRICS_UNREADABLE(
+                f"the figures of {unit} are unknown",
+                cause=cause,
+                hint=f"kvtierctl logs {unit_name(unit)} shows whether the engine is at fault",
+                unit=unit,
+            )
+        for unit, cause in sorted(self.lines.problems.items()):
+            yield OUTPUT_UNREADABLE(
+                f"errors of {unit} may go unnoticed",
+                cause=cause,
+                hint=f"report it to its plugin's authors; kvtierctl restart {unit_name(unit)} tries again",
+                unit=unit,
+            )
+        for unit in sorted(self.lines.unconfirmed_crashes(monotonic_seconds())):
+            name = unit_name(unit)
+            # The line is not quoted, since it may be a client's text.
+            yield CRASH_UNCONFIRMED(
+                f"{unit}: its log has a fatal error, but it still answers, so a client may have written that line",
+                hint=f"read kvtierctl logs {name}, and if requests fail, run kvtierctl restart {name}",
+                unit=unit,
+            )
 
     def _record_sample(self, unit_id: str, sample: TimedObservation) -> None:
         """Passes a scrape to the watches for benefit, handovers and failed loads.

@@ -15,7 +15,6 @@ from typing import Protocol
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.base.tasks import spawn, suppress_and_log, wait_until
-from kvtierd.base.wording import unit_name
 from kvtierd.engines.failed_loads import FailedLoads
 from kvtierd.engines.log_records import ReportOrigin
 from kvtierd.engines.output_parser import OutputParser, ParsedBatch, merge_observations
@@ -149,11 +148,10 @@ class OutputObserver:
             run.survived_line = run.parser.last_fatal_line
             run.parser.forget_crash()
 
-    def unconfirmed_crashes(self, now_seconds: float) -> dict[str, str]:
-        """Returns a problem for each engine that serves although its log announces a crash. The log is not quoted."""
+    def unconfirmed_crashes(self, now_seconds: float) -> set[str]:
+        """Returns the engines that serve although their log announces a crash."""
         return {
-            unit_id: "its log has a fatal error, but it still answers, so a client may have written that line:"
-            f" read kvtierctl logs {unit_name(unit_id)}, and if requests fail, run kvtierctl restart {unit_name(unit_id)}"
+            unit_id
             for unit_id, run in self._runs.items()
             if run.serves_despite_crash_seconds is not None
             and now_seconds - run.serves_despite_crash_seconds >= PROBE_DELAY_SECONDS

@@ -81,9 +81,7 @@ def test_loads_after_the_forward_pass_are_found_before_a_client_meets_them(refer
         assert all(reference.agrees(suspect.model, t, a.tokens, a.logprobs) for t, a in answers)
         (problem,) = lab.node.status().problems
         print(problem)
-        assert problem.startswith(
-            "kvtier-engine-balance serves without the pool, since L3 gives wrong answers"
-        )
+        assert problem.startswith("kvtier-engine-balance serves without the pool: L3 gives wrong answers")
         assert "NOT PROVED" in kvtierctl(lab.node, "verify", "balance", "--settle", "0", code=1)
 
         kvtierctl(lab.node, "l3", "attach", "balance")

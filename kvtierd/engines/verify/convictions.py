@@ -7,6 +7,7 @@ import enum
 from collections.abc import Callable
 from typing import Final
 
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job
 from kvtierd.base.wording import unit_name
 from kvtierd.engines.l3 import L3Control
@@ -19,6 +20,7 @@ from kvtierd.plan.engines.pool_wait import why_needs_pool
 from kvtierd.plan.model import UnitSpec
 
 DETACH_WAIT_SECONDS: Final = 10.0  # for a moment without requests, whose answers may be wrong
+WRONG_HITS = ProblemKind("engine.wrong-hits", "An engine has answered wrongly from the pool, and loses it.")
 
 
 class Remedy(enum.Enum):
@@ -94,21 +96,23 @@ class Convictions:
         is_detached = self._node.detached.is_detached(spec.id, self._node.supervisor.instance(spec.id))
         return spec.uses_pool and not can_close_pool(spec) and not is_detached
 
-    def describe(self, planned: UnitSpec) -> str:
-        """Returns the problem of a convicted engine, or "" if the conviction has no effect now."""
+    def describe(self, planned: UnitSpec) -> Problem | None:
+        """Returns the problem of a convicted engine, or ``None`` if the conviction has no effect now."""
         node = self._node
         view = node.view(planned.id)
         spec = node.supervisor.running_spec(planned)
         if choose_remedy(node, planned) is Remedy.STOP:
             state = "cannot run without the pool, and is stopped"
         elif view is None or view.pid is None:
-            return ""
+            return None
         else:
             state = "is about to lose the pool" if self.still_has_pool(spec) else "serves without the pool"
         where = f" on {head}" if (head := find_head_node(node, spec)) else ""
-        return (
-            f"{spec.id} {state}, since {node.proofs.why_convicted(spec.id)};"
-            f" kvtierctl l3 attach {unit_name(spec.id)}{where} overrules that"
+        return WRONG_HITS(
+            f"{spec.id} {state}",
+            cause=node.proofs.why_convicted(spec.id),
+            hint=f"kvtierctl l3 attach {unit_name(spec.id)}{where} overrules that",
+            unit=spec.id,
         )
 
     def forget(self, unit_id: str) -> None:

@@ -15,6 +15,7 @@ from typing import Final
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.foreign import describe_exception
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job
 from kvtierd.base.wording import unit_name
 from kvtierd.cluster.peers.events import sanitize_line
@@ -44,6 +45,9 @@ GATEWAY_WAIT_SECONDS: Final = 10.0
 RETRY_SECONDS: Final = 60.0  # after a first proof that has not decided
 MAX_UNFINISHED_PROOFS: Final = 2
 _KEY_BYTES: Final = 16
+HOSTS_DIFFER = ProblemKind(
+    "engine.hosts-differ", "An engine answers differently from blocks that another host has saved."
+)
 
 
 @dataclasses.dataclass
@@ -146,7 +150,7 @@ class HitProofWatch:
             node.proofs.update(spec.id, unfinished_proofs=MAX_UNFINISHED_PROOFS - 1)
             run.due_seconds = math.inf
         elif why := self._why_wait(spec.id):
-            node.proofs.update(spec.id, verdict=ProofVerdict.WAITING, detail=why)
+            node.proofs.update(spec.id, verdict=ProofVerdict.WAITING, detail=sanitize_line(why))
         else:
             node.proofs.update(spec.id, verdict=ProofVerdict.RUNNING, detail="")
             run.first_began_seconds = monotonic_seconds()
@@ -376,7 +380,7 @@ class HitProofWatch:
         planned = self._node.plan.unit(unit_id) if self._node.plan else None
         return planned and self._node.supervisor.running_spec(planned)
 
-    def problems(self) -> Iterator[str]:
+    def problems(self) -> Iterator[Problem]:
         node = self._node
         for unit_id, record in sorted(node.proofs.records.items()):
             planned = node.plan.unit(unit_id) if node.plan and record.is_wrong else None
@@ -386,9 +390,12 @@ class HitProofWatch:
             # A difference ends with the other host's engine.
             for peer in list_foreign_proofs(node, spec) if record.foreign_evidence else ():
                 if evidence := record.foreign_evidence.get(peer):
-                    yield (
-                        f"{spec.id} on {node.name} answers differently from blocks that {peer} has saved:"
-                        f" {evidence}; compare the cards, software and weights of the two hosts"
+                    yield HOSTS_DIFFER(
+                        f"{spec.id} on {node.name} answers differently from blocks that {peer} has saved",
+                        cause=evidence,
+                        hint="compare the cards, software and weights of the two hosts",
+                        unit=spec.id,
+                        subject=peer,
                     )
 
     def notes(self) -> Iterator[str]:

@@ -351,3 +351,13 @@ async def test_with_a_guard_only_its_report_counts_failed_loads(
     (sample,) = sources.engines()
     assert sample.observation.failed_loads == counted
     assert bool(engines.lines.failed_loads.take_failed_runs()) is is_logged
+
+
+def test_an_engine_that_cannot_be_watched_has_a_problem_for_each_cause(engines, monkeypatch):
+    engines.lines.problems[ENGINE] = "its driver fails"
+    monkeypatch.setattr(engines.lines, "unconfirmed_crashes", lambda _: {ENGINE})
+    assert [(problem.code, problem.unit, problem.cause) for problem in engines.problems()] == [
+        ("engine.metrics-unreadable", ENGINE, "no answer"),
+        ("engine.output-unreadable", ENGINE, "its driver fails"),
+        ("engine.crash-unconfirmed", ENGINE, ""),
+    ]

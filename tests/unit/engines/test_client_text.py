@@ -266,12 +266,13 @@ async def test_a_fatal_line_is_forgotten_only_if_the_engine_goes_on_serving(read
         return lines
 
     observer.forget_survived_crash("e", is_serving=is_serving, now_seconds=0.0)
-    assert observer.unconfirmed_crashes(now_seconds=0.0) == {}  # a real crash takes a moment to fail a probe
-    problem = observer.unconfirmed_crashes(now_seconds=CRASH_SECONDS).get("e", "")
-    assert ("kvtierctl logs e" in problem, SECRET in problem) == (is_serving, False)
+    assert (
+        observer.unconfirmed_crashes(now_seconds=0.0) == set()
+    )  # a real crash takes a moment to fail a probe
+    assert ("e" in observer.unconfirmed_crashes(now_seconds=CRASH_SECONDS)) == is_serving
 
     observer.forget_survived_crash("e", is_serving=is_serving, now_seconds=CRASH_SECONDS + 1)
-    assert observer.unconfirmed_crashes(now_seconds=2 * CRASH_SECONDS) == {}
+    assert observer.unconfirmed_crashes(now_seconds=2 * CRASH_SECONDS) == set()
     cause_of_end = await observer.final_crash("e", "1", VllmAscendDriver(), lines, tail)
     assert (cause_of_end is None) == is_serving
 

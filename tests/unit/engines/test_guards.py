@@ -75,7 +75,9 @@ class GuardLab:
         if report:
             self.report.write_text(json.dumps(report))
         self.watch.run_round(self.node.plan)
-        return "".join(self.watch.problems())
+        problems = self.watch.problems()
+        assert {(each.code, each.unit) for each in problems} <= {("engine.pool-lost", SPEC.id)}
+        return "".join(each.text for each in problems)
 
 
 @pytest.fixture
@@ -87,6 +89,7 @@ def test_a_lost_pool_is_a_problem_while_the_report_says_so(lab):
     assert lab.problem(in_effect=True) == ""
     problem = lab.problem(in_effect=True, pool_lost={"worker 7": "it does\nnot fit" + "!" * 9000})
     assert problem.startswith("engine-a serves without the pool: it does\\nnot fit")
+    assert "upgrade kvtierd" in problem
     assert len(problem) < 600
     assert lab.node.missing_l3_note(lab.node.view(SPEC.id)).startswith("without L3")
     lab.report.write_text('{"in_effect": true, "pool_lo')
@@ -110,6 +113,7 @@ def test_only_a_good_report_vouches_for_a_started_engine(lab, tmp_path, kind):
     assert lab.problem() == ""
     lab.node.supervisor.show(SPEC.id, "ready")
     assert "has not loaded" in lab.problem()
+    assert "writes the guard's files again" in lab.problem()
     assert describe_missing_patches(lab.node) == []
 
 

@@ -36,7 +36,7 @@ async def test_partners_that_differ_in_one_row_are_a_problem_and_get_keys_of_the
     lab.edit_row(D)
     await lab.start(*UNITS)
     assert await lab.settle() == [D, P]
-    assert "have loaded different weights" in lab.keeper.problems()[0]
+    assert lab.keeper.problems()[0].code == "engine.weights-differ"
     assert len(set(lab.identities.values())) == 3
 
 
@@ -138,7 +138,7 @@ async def test_unequal_copies_get_keys_that_no_whole_model_has(lab):
     await lab.start(*UNITS)
     assert await lab.settle() == [D, P]
     (problem,) = lab.keeper.problems()
-    assert problem.startswith(f"{D} on a and {P} on a work together but have loaded different weights")
+    assert (problem.code, problem.subject) == ("engine.weights-differ", f"{D} on a and {P} on a")
     old = lab.identities[OTHER]
     lab.write("new", OTHER)
     await lab.start(OTHER)
@@ -194,7 +194,7 @@ async def test_parts_with_different_weights_are_a_problem_that_names_both_hosts(
     lab.hear(EngineKeys(OTHER, **ids))
     await lab.start(OTHER)
     await lab.check_keys()
-    assert lab.keeper.problems()[0].startswith(f"{OTHER} on a and {OTHER} on b work together")
+    assert lab.keeper.problems()[0].subject == f"{OTHER} on a and {OTHER} on b"
 
 
 def test_engines_whose_weights_are_not_compared_are_named_across_nodes():

@@ -47,13 +47,14 @@ async def test_a_guarded_engine_starts_at_once_and_is_hashed_when_it_has_loaded(
     await lab.start(OTHER)
     keep_loading(lab, OTHER)
     await lab.settle()
-    assert (lab.reads, lab.identity_for_guard(OTHER), lab.keeper.is_pending(OTHER)) == ([], None, True)
+    assert (lab.reads, lab.identity_for_guard(OTHER)) == ([], None)
+    assert lab.keeper.why_pending(OTHER) == "it has no pool until its weights are hashed (0% of 48.88 KiB)"
     assert lab.keeper.notes == [f"{OTHER} has no pool until its weights are hashed (0% of 48.88 KiB)"]
 
     lab.store.unproven_loads.clear()
     await lab.settle()
     assert lab.identity_for_guard(OTHER)
-    assert (lab.keeper.notes, lab.keeper.is_pending(OTHER), lab.node.restarts.requests) == ([], False, [])
+    assert (lab.keeper.notes, lab.keeper.why_pending(OTHER), lab.node.restarts.requests) == ([], "", [])
 
 
 async def test_the_keys_are_the_same_however_the_identity_comes(lab):
@@ -152,7 +153,7 @@ async def test_l3_is_attached_with_the_whole_identity(lab, operator_detaches):
     lab.store.unproven_loads.clear()
     assert (lab.started[OTHER].argv, lab.attached) == (("serve",), [])
     assert lab.started[OTHER].digest == lab.node.plan.unit(OTHER).digest
-    assert lab.keeper.is_pending(OTHER)
+    assert lab.keeper.why_pending(OTHER)
     assert lab.node.missing_l3_note(lab.node.view(OTHER)) == "without L3 until its weights are hashed"
     with pytest.raises(UnitError, match="keys"):
         lab.store.fill_call(lab.node.plan.unit(OTHER), ATTACH)
@@ -160,7 +161,7 @@ async def test_l3_is_attached_with_the_whole_identity(lab, operator_detaches):
     if operator_detaches:
         lab.node.detached.set_detached(OTHER, instance, OPERATOR)
     await lab.settle()
-    assert not lab.keeper.is_pending(OTHER)
+    assert not lab.keeper.why_pending(OTHER)
     await lab.start(OTHER)
     assert lab.attached == ([] if operator_detaches else [{"tag": lab.started[OTHER].argv[2]}])
 
@@ -174,7 +175,8 @@ async def test_a_decode_engine_saves_nothing_while_a_prefill_engine_s_hash_is_un
         lab.edit_row(P)
     await lab.start(P)
     await lab.check_keys()
-    assert (lab.identity_for_guard(D), lab.keeper.is_pending(D)) == (None, True)
+    assert lab.identity_for_guard(D) is None
+    assert lab.keeper.why_pending(D).startswith(f"it saves nothing to the pool while {P} on a runs")
 
     assert await lab.settle() == [D] * is_edited
     assert lab.identity_for_guard(D)

@@ -87,7 +87,8 @@ def test_an_engine_that_needs_the_pool_stays_stopped_until_an_operator_acts(tmp_
     lab.convict()
     lab.node.supervisor.show(UNIT, "stopped", pid=None)
     (problem,) = lab.watch.problems()
-    assert "is stopped, since L3 gives wrong answers; kvtierctl l3 attach engine-e overrules" in problem
+    assert (problem.code, problem.unit) == ("engine.wrong-hits", UNIT)
+    assert "is stopped: L3 gives wrong answers; kvtierctl l3 attach engine-e overrules" in problem.text
     assert lab.is_stopped()
 
     if way_out == "overrule":
@@ -110,7 +111,7 @@ def test_a_part_without_http_takes_the_key_and_the_verdict_of_its_head(tmp_path)
 
     assert lab.hear_head("wrong")["is_closed"]
     assert lab.healed == [UNIT]
-    assert "kvtierctl l3 attach engine-e on b overrules" in next(lab.watch.problems())
+    assert "kvtierctl l3 attach engine-e on b overrules" in next(lab.watch.problems()).hint
 
     del lab.peers["b"]
     lab.watch.run_round(lab.node.plan)
@@ -128,7 +129,11 @@ def test_a_difference_from_another_host_is_a_problem_while_that_engine_runs(tmp_
     lab.node.proofs.update(UNIT, foreign_evidence={f"{UNIT} on b": "by 3.00", f"{UNIT} on c": ""})
 
     (problem,) = lab.watch.problems()
-    assert problem.startswith(f"{UNIT} on a answers differently from blocks that {UNIT} on b has saved")
+    assert (problem.code, problem.subject, problem.cause) == (
+        "engine.hosts-differ",
+        f"{UNIT} on b",
+        "by 3.00",
+    )
 
     del lab.peers["b"]
     assert list(lab.watch.problems()) == []
