@@ -7,7 +7,6 @@ from typing import Annotated
 
 import typer
 
-from kvtierd.cli import compat
 from kvtierd.cli.cluster_status import last_heard_text, role_text
 from kvtierd.cli.common import (
     JsonOption,
@@ -22,7 +21,7 @@ from kvtierd.cli.completion import node_names
 from kvtierd.cli.interruption import set_interrupt_notice
 from kvtierd.control.messages import message_dict
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.errors import ClusterError, UsageError
+from kvtierd.errors import UsageError
 from kvtierd.quantities import format_duration
 
 MAX_WAIT_SECONDS = 600
@@ -74,12 +73,6 @@ def switchover(
     with connect(settings, socket) as client:
         set_interrupt_notice(f"the switchover to {node} goes on", "kvtierctl peers shows who the master is")
         reply = client.switchover(node, wait, max_wait_seconds)
-    if compat.says_switchover_failed(reply.note):
-        raise ClusterError(
-            f"this node has stepped down, but {node} does not serve as the master",
-            hint="kvtierctl peers shows who the master is, and kvtierctl status there what it waits for",
-            code="cluster.not-serving",
-        )
     if as_json:
         print_json(message_dict(reply))
         return

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvtierd.base.wording import join_names, state_sentence
-from kvtierd.cli import compat
 from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
@@ -108,8 +107,7 @@ def restart(
     """
     from kvtierd.cli.restart_progress import show_restart_progress
 
-    # A daemon before 0.5.0 knows only ``force``.
-    options = {"now": now, "ignore_halt": ignore_halt, "force": force or (now and ignore_halt)}
+    options = {"now": now, "ignore_halt": ignore_halt, "force": force}
     follows_starts = is_wait_bare(context)
     units = []
     with connect(settings, socket) as client:
@@ -126,8 +124,7 @@ def restart(
                         unit_id, "ACTION_RESTART", wait, follows_starts=follows_starts, **options
                     )
                 units.append(reply.unit)
-                # The daemon's note begins with the edit, which has been named already.
-                note = reply.note.removeprefix(status.edit_note).removeprefix("; ")
+                note = reply.loss_note if status.edit_note else reply.note  # an edit is named only once
                 final_warnings.update(filter(None, [note]))
                 if wait > 0 and units[-1].state != "ready":
                     break
@@ -400,9 +397,8 @@ def _control_unit(
 def unit_reason(unit: pb.Unit) -> str:
     """Returns the reason for a unit's state; after a failure, with when or whether the next try comes."""
     outlook = ""
-    if unit.state == "failed":
-        advised = unit.advised or compat.says_how_to_start(unit.reason)
-        outlook = "" if advised else f"(no further try until kvtierctl start {unit.id})"
+    if unit.state == "failed" and not unit.advised:
+        outlook = f"(no further try until kvtierctl start {unit.id})"
     elif unit.HasField("next_try_in_seconds"):
         outlook = f"(next try in {format_duration(max(0.0, unit.next_try_in_seconds))})"
     return f"{unit.reason} {outlook}".strip()

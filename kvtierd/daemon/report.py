@@ -94,6 +94,7 @@ def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
         last_exit=view.last_exit.describe() if view.last_exit else "",
         remark=remark,
         advised=view.advised,
+        old_process_serves=view.old_process_serves,
     )
 
 

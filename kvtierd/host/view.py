@@ -69,19 +69,21 @@ class CommandResult:
 
     def describe(self) -> str:
         """Returns one line with the command's first three words and why it failed; "" after a success."""
+        return "" if self.ok else f"{' '.join(self.argv[:3])}: {self.describe_failure()}"
+
+    def describe_failure(self) -> str:
+        """Returns why the command failed, in one line; "" after a success."""
         if self.ok:
             return ""
-        # ``describe_query_failure`` and ``probe_interpreter`` strip this prefix, and count on three words.
-        name = " ".join(self.argv[:3])
         if self.error:
-            return f"{name}: {self.error}"
+            return self.error
         if self.timed_out:
-            return f"{name}: no answer within {self.seconds:.1f} s, killed"
+            return f"no answer within {self.seconds:.1f} s, killed"
         if self.truncated:
-            return f"{name}: more output than {OUTPUT_LIMIT_BYTES} bytes, killed"
+            return f"more output than {OUTPUT_LIMIT_BYTES} bytes, killed"
         output = (self.stderr.strip() or self.stdout.strip()).splitlines()
         how = f"signal {-self.code}" if self.code is not None and self.code < 0 else f"exit {self.code}"
-        return f"{name}: {how}" + (f": {output[-1].strip()[:200]}" if output else "")
+        return f"{how}: {output[-1].strip()[:200]}" if output else how
 
 
 class CommandRunner(Protocol):

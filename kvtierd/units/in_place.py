@@ -17,7 +17,6 @@ from pathlib import Path
 
 from kvtierd.base.sanitize import sanitize
 from kvtierd.base.system_calls import system_call
-from kvtierd.base.wording import OLD_PROCESS_SERVES
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitSpec
 
@@ -46,7 +45,9 @@ async def restart_in_place(spec: UnitSpec, pid: int) -> bool:
         return False
     if answer not in {b"", b"ok"}:
         why = sanitize(answer.decode(errors="replace"))
-        raise UnitError(f"{OLD_PROCESS_SERVES}: {why}", code="unit.restart-failed")
+        raise UnitError(
+            f"the restart failed and the old process still serves: {why}", code="unit.restart-failed"
+        )
     return bool(answer)
 
 

@@ -412,9 +412,9 @@ class _LifecyclePass:
             self.emit("exited", reason, "warning")
         elif fatal or failures > policy.limit:
             verdict = "trying again cannot help" if fatal else f"gave up after {failures} failures in a row"
+            self.update_status(failed_digest=started_for, failure_cause=reason)
             # UnitView.advised relies on this advice being in the reason of every failed unit.
             reason = f"{reason}; {verdict}: {failure_advice(self.spec, reason, hint)}"
-            self.update_status(failed_digest=started_for)
             self.enter_state(UnitState.FAILED, reason)
             self.emit("failed", reason, "error")
         else:
@@ -463,6 +463,7 @@ class _LifecyclePass:
         if status.state is UnitState.BACKOFF and too_early:
             return self.build_transition()
         conflict = self.sample.port_conflict
+        self.update_status(waits_for_port=conflict is not None)
         blocker = (
             self.sample.start_blocker if conflict is None else f"{conflict}; it starts when the port is free"
         )

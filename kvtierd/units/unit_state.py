@@ -156,6 +156,8 @@ class UnitStatus:
         saw_fatal_sign: It is being stopped because of a fatal error in its output.
         stop_issued: The stop has been handed out (it may first wait for others).
         retry_stop_at: When a stop that failed is tried again, with SIGKILL.
+        failure_cause: Why it has failed for good: ``reason`` without the verdict and the advice.
+        waits_for_port: Its start was last deferred because another process has its port.
         failed_digest: The specification that failed; a different one is tried again.
         failed_starts: How many starts have failed in all.
         start_error: Why the last one failed, until the unit is ready or stopped.
@@ -186,6 +188,8 @@ class UnitStatus:
     saw_fatal_sign: bool = False
     stop_issued: bool = False
     retry_stop_at: float | None = None
+    failure_cause: str = ""
+    waits_for_port: bool = False
     failed_digest: str | None = None
     failed_starts: int = 0
     start_error: str = ""

@@ -20,6 +20,8 @@ class UnitView:
     ``serving``: it is ready, or degraded by something that does not keep it from answering.
     ``automatic_restarts``: those of ``restarts`` that no operator asked for.
     ``advised``: it has failed, and ``reason`` ends with the advice on how to start it again.
+    ``cause``: ``reason`` without that advice.
+    ``old_process_serves``: a restart in place has failed, and nothing retries it.
     ``start_error``: why the last of ``failed_starts`` failed, if that had the planned settings and none has succeeded since.
     ``earlier_start_error``: the same, if that start had other settings than the planned ones.
     """
@@ -42,6 +44,8 @@ class UnitView:
     group: str | None = None
     automatic_restarts: int = 0
     advised: bool = False
+    cause: str = ""
+    old_process_serves: bool = False
     failed_starts: int = 0
     start_error: str = ""
     earlier_start_error: str = ""

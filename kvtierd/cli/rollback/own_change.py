@@ -62,8 +62,8 @@ class OwnChangeTracker:
     def plan_rollback(self, store: SettingsHistoryAccess) -> Rollback:
         """Returns the rollback of this change. Raises ``KvtierError`` if there is none, or it would take back another.
 
-        With a daemon before 0.5, returns a rollback to the last good settings. Also raises if the rollback would give
-        the gateway a key that was replaced, since whoever replaces one may be locking somebody out.
+        Also raises if the rollback would give the gateway a key that was replaced, since whoever replaces one may be
+        locking somebody out.
         """
         way_back = self._find_way_back(store)
         if keys := replaced_gateway_keys(way_back.preview.changed_settings):
@@ -76,8 +76,6 @@ class OwnChangeTracker:
 
     def _find_way_back(self, store: SettingsHistoryAccess) -> Rollback:
         history = store.history
-        if not history.recent:  # a daemon before 0.5 keeps only the settings that proved good
-            return Rollback(store, last_good=True)
         self.check_still_in_force(store)
         earlier = history.entry(self._earlier_id or 0)
         if earlier is None:
@@ -95,12 +93,7 @@ class OwnChangeTracker:
         return Rollback(store, to=earlier.id)
 
     def check_still_in_force(self, store: SettingsHistoryAccess) -> None:
-        """Raises ``SettingsError`` unless the settings in force are known to be those that this command applied.
-
-        Checks nothing if the history has no recent settings, as with a daemon before 0.5.
-        """
-        if not store.history.recent:
-            return
+        """Raises ``SettingsError`` unless the settings in force are known to be those that this command applied."""
         if self._change_number is None:
             why = "the daemon did not say which change this command made"
         elif store.fetch_change_number() != self._change_number:

@@ -21,7 +21,7 @@ from kvtierd.rollout.good_settings import GoodSettings, RecentSettings
 from kvtierd.rollout.settings_history_file import EDIT_BY_HAND_HINT
 from kvtierd.settings import check_settings
 from kvtierd.settings.copies import load_copies, read_settings_files
-from kvtierd.settings.difference import diff_settings, difference_lines
+from kvtierd.settings.difference import SettingDifference, diff_settings, difference_lines
 from kvtierd.settings.load import InvalidSettingsError
 
 OTHER_SETTINGS_HINT = (
@@ -92,7 +92,7 @@ class Rollback:
     def announcement_lines(self, cost: list[str]) -> list[str]:
         """Returns the lines that say what will change, followed by ``cost`` and the leftovers.
 
-        A difference that ``cost`` names is not repeated.
+        ``cost`` has the preview's changed settings, so these are not repeated.
         """
         when = "were applied" if isinstance(self._entry, RecentSettings) else "proved good"
         which = f"the settings {self._entry.id}, which {when} on {_format_entry_time(self._entry)}"
@@ -105,9 +105,9 @@ class Rollback:
             lines.append("  the files are already restored")
         if self._differences is None:
             lines.append("  the present files are not valid, so their values cannot be compared")
-        for line in difference_lines(self._differences or ()):
-            if not any(row.endswith(line) for row in cost):
-                lines.append(f"  {'in the files':<18}{line}")
+        in_cost = {SettingDifference(each.key, each.old, each.new) for each in self.preview.changed_settings}
+        only_in_files = [each for each in self._differences or () if each not in in_cost]
+        lines += [f"  {'in the files':<18}{line}" for line in difference_lines(only_in_files)]
         if skipped := self._skipped_settings():
             lines.append(
                 f"  this also takes back the change of {_format_entry_time(skipped)};"

@@ -5,8 +5,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Collection
 
-from kvtierd.base.wording import OLD_PROCESS_SERVES, join_names, state_sentence
-from kvtierd.cli import compat
+from kvtierd.base.wording import join_names, state_sentence
 from kvtierd.cli.rollout.verdict import CLIENTS_CHECK, RolloutCheck, RolloutResult
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.settings.difference import could_restore_api_key
@@ -81,8 +80,6 @@ def describe_wait(status: pb.StatusReply, unit: pb.Unit) -> str:
 
 def _has_new_failed_start(old: pb.Unit, unit: pb.Unit) -> bool:
     """Returns whether a start with the planned settings has failed since ``old``, even if the next one is under way."""
-    if not unit.HasField("failed_starts"):
-        return compat.keeps_failing(unit.state, unit.restarts - old.restarts)
     return bool(unit.failed_starts.error) and unit.failed_starts.count != old.failed_starts.count
 
 
@@ -112,7 +109,7 @@ def _needs_restart(unit: pb.Unit, old: pb.Unit, change: pb.ReloadReply) -> bool:
 
 def _has_failed_in_place(unit: pb.Unit, now: pb.StatusReply) -> bool:
     """Returns whether a gateway's restart has ended while the old server goes on. Nothing retries that restart."""
-    is_outdated = unit.stale or OLD_PROCESS_SERVES in unit.reason  # a replaced key does not make it stale
+    is_outdated = unit.stale or unit.old_process_serves  # a replaced key does not make it stale
     is_old_server = unit.kind == "gateway" and unit.state == "degraded" and is_outdated
     return is_old_server and unit.id not in now.pending_restarts
 
@@ -148,11 +145,11 @@ def is_start_pending(now: pb.StatusReply) -> bool:
 def check_routing(engines: set[str], now: pb.StatusReply) -> RolloutCheck:
     """Returns a check that passes if the gateway routes to all these local engines, and is unknown otherwise."""
     workers = {w.unit: w for w in now.gateway.workers if w.node == now.node}
-    missing = [
-        f"{name} is not in the gateway: {workers[name].reason if name in workers else ''}".removesuffix(": ")
-        for name in sorted(engines)
-        if name not in workers or workers[name].state != "in"
-    ]
+    missing = []
+    for name in sorted(engines):
+        worker = workers.get(name, pb.GatewayWorker())
+        if worker.state != "in":
+            missing.append(": ".join(filter(None, (f"{name} is not in the gateway", worker.reason))))
     if missing:
         return RolloutCheck("gateway", RolloutResult.UNKNOWN, "; ".join(missing))
     return RolloutCheck("gateway", RolloutResult.PASS, f"routes to {', '.join(sorted(engines))}")
@@ -170,11 +167,7 @@ def find_dead_end(
             return None
         return f"this node's gateway was removed, and no other has taken over: {waits_for.detail}"
     earlier = {u.id: u for u in before.units}
-    # An older daemon may say neither which units are suspended nor which restarts are pending.
-    tells_all = all(u.HasField("suspended") for u in now.units)
-    lacking = [
-        u for u in now.units if tells_all and u.kind in {"endpoint", "meta"} and _is_down_and_not_suspended(u)
-    ]
+    lacking = [u for u in now.units if u.kind in {"endpoint", "meta"} and _is_down_and_not_suspended(u)]
     is_quiet = not now.pending_restarts and all(u.state in {"ready", "stopped", "failed"} for u in now.units)
     for unit in watched_units(before, change, now):
         if unit.blocked:
@@ -182,7 +175,7 @@ def find_dead_end(
         if lacking and unit.kind == "pool" and unit.state == "planned":
             return f"{unit.id} cannot start: {state_sentence(lacking[0].id, lacking[0].state)}"
         is_left = unit.state == "ready" and _needs_restart(unit, earlier.get(unit.id, pb.Unit()), change)
-        if tells_all and is_left and is_quiet and not now.planning:
+        if is_left and is_quiet and not now.planning:
             return f"{unit.id} was not restarted, and no restart is pending; kvtierctl why {unit.id} says why"
     return None
 

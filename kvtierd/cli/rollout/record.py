@@ -11,7 +11,7 @@ from kvtierd.errors import KvtierError
 def fetch_change_number(client: ControlClient) -> int | None:
     """Has the daemon save the settings history, and returns the number of the change just applied.
 
-    If the daemon cannot say, returns ``None`` and, unless the daemon is too old, queues a warning.
+    If the daemon cannot say, returns ``None`` and queues a warning.
     """
     try:
         return client.save_history().change
@@ -36,6 +36,4 @@ def record_verdict(
 
 
 def _queue_not_recorded_warning(error: KvtierError) -> None:
-    """Adds to ``final_warnings``, unless the daemon is too old to keep a history."""
-    if error.stable_code != "control.unsupported":  # an older daemon keeps no history
-        final_warnings.add(f"the verdict was not recorded for kvtierctl rollback: {error.message}")
+    final_warnings.add(f"the verdict was not recorded for kvtierctl rollback: {error.message}")

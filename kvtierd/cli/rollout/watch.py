@@ -311,8 +311,8 @@ class RolloutWatch:
         """Returns the plan in force; ``None`` if apply will change nothing or be refused, which apply itself reports."""
         try:
             return self._fetch_plan() if _has_unit_or_file_changes(self._client.preview_apply()) else None
-        except KvtierError as error:
-            return self._fetch_plan() if error.stable_code == "control.unsupported" else None
+        except KvtierError:
+            return None
 
     def _fetch_plan(self) -> NodePlan:
         return NodePlan.from_stored(json.loads(self._client.get_plan(all_fields=True).plan_json))

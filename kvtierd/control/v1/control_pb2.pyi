@@ -378,7 +378,7 @@ class SsdDevice(_message.Message):
     def __init__(self, name: _Optional[str] = ..., unit: _Optional[str] = ..., size_bytes: _Optional[int] = ..., off: _Optional[str] = ..., written_bytes: _Optional[int] = ..., written_bytes_per_day: _Optional[float] = ..., measured_seconds: _Optional[float] = ..., healthy: _Optional[bool] = ..., wear_used_percent: _Optional[int] = ..., life_left_days: _Optional[float] = ..., health_problem: _Optional[str] = ..., summary: _Optional[str] = ...) -> None: ...
 
 class Unit(_message.Message):
-    __slots__ = ("id", "kind", "name", "state", "reason", "pid", "since", "restarts", "next_try_in_seconds", "last_lines", "stale", "last_exit", "remark", "other_parts", "standby", "automatic_restarts", "suspended", "advised", "blocked", "failed_starts", "hit_proof")
+    __slots__ = ("id", "kind", "name", "state", "reason", "pid", "since", "restarts", "next_try_in_seconds", "last_lines", "stale", "last_exit", "remark", "other_parts", "standby", "automatic_restarts", "suspended", "advised", "blocked", "failed_starts", "hit_proof", "old_process_serves")
     ID_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -400,6 +400,7 @@ class Unit(_message.Message):
     BLOCKED_FIELD_NUMBER: _ClassVar[int]
     FAILED_STARTS_FIELD_NUMBER: _ClassVar[int]
     HIT_PROOF_FIELD_NUMBER: _ClassVar[int]
+    OLD_PROCESS_SERVES_FIELD_NUMBER: _ClassVar[int]
     id: str
     kind: str
     name: str
@@ -421,7 +422,8 @@ class Unit(_message.Message):
     blocked: bool
     failed_starts: FailedStarts
     hit_proof: HitProof
-    def __init__(self, id: _Optional[str] = ..., kind: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., pid: _Optional[int] = ..., since: _Optional[float] = ..., restarts: _Optional[int] = ..., next_try_in_seconds: _Optional[float] = ..., last_lines: _Optional[_Iterable[str]] = ..., stale: _Optional[bool] = ..., last_exit: _Optional[str] = ..., remark: _Optional[str] = ..., other_parts: _Optional[_Iterable[_Union[OtherPart, _Mapping]]] = ..., standby: _Optional[bool] = ..., automatic_restarts: _Optional[int] = ..., suspended: _Optional[bool] = ..., advised: _Optional[bool] = ..., blocked: _Optional[bool] = ..., failed_starts: _Optional[_Union[FailedStarts, _Mapping]] = ..., hit_proof: _Optional[_Union[HitProof, _Mapping]] = ...) -> None: ...
+    old_process_serves: bool
+    def __init__(self, id: _Optional[str] = ..., kind: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., pid: _Optional[int] = ..., since: _Optional[float] = ..., restarts: _Optional[int] = ..., next_try_in_seconds: _Optional[float] = ..., last_lines: _Optional[_Iterable[str]] = ..., stale: _Optional[bool] = ..., last_exit: _Optional[str] = ..., remark: _Optional[str] = ..., other_parts: _Optional[_Iterable[_Union[OtherPart, _Mapping]]] = ..., standby: _Optional[bool] = ..., automatic_restarts: _Optional[int] = ..., suspended: _Optional[bool] = ..., advised: _Optional[bool] = ..., blocked: _Optional[bool] = ..., failed_starts: _Optional[_Union[FailedStarts, _Mapping]] = ..., hit_proof: _Optional[_Union[HitProof, _Mapping]] = ..., old_process_serves: _Optional[bool] = ...) -> None: ...
 
 class HitProof(_message.Message):
     __slots__ = ("verdict", "detail", "at", "takes_probes", "prompt_tokens")
@@ -974,12 +976,14 @@ class ControlUnitRequest(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., action: _Optional[_Union[ControlUnitRequest.Action, str]] = ..., wait_seconds: _Optional[float] = ..., force: _Optional[bool] = ..., now: _Optional[bool] = ..., ignore_halt: _Optional[bool] = ..., follows_starts: _Optional[bool] = ...) -> None: ...
 
 class ControlUnitReply(_message.Message):
-    __slots__ = ("unit", "note")
+    __slots__ = ("unit", "note", "loss_note")
     UNIT_FIELD_NUMBER: _ClassVar[int]
     NOTE_FIELD_NUMBER: _ClassVar[int]
+    LOSS_NOTE_FIELD_NUMBER: _ClassVar[int]
     unit: Unit
     note: str
-    def __init__(self, unit: _Optional[_Union[Unit, _Mapping]] = ..., note: _Optional[str] = ...) -> None: ...
+    loss_note: str
+    def __init__(self, unit: _Optional[_Union[Unit, _Mapping]] = ..., note: _Optional[str] = ..., loss_note: _Optional[str] = ...) -> None: ...
 
 class StopAllRequest(_message.Message):
     __slots__ = ("wait_seconds",)

@@ -192,10 +192,10 @@ class NodeVerbs:
         if action == pb.ControlUnitRequest.ACTION_STOP:
             return pb.ControlUnitReply(unit=answer)
         await self._status.settings_watch.refresh()  # an operator may believe that a start reads them
-        notes = [self._status.settings_watch.note]
-        if action == pb.ControlUnitRequest.ACTION_RESTART and answer.id == META_ID:
-            notes.append(self._lost_blocks_note())
-        return pb.ControlUnitReply(unit=answer, note="; ".join(filter(None, notes)))
+        restarts_meta = action == pb.ControlUnitRequest.ACTION_RESTART and answer.id == META_ID
+        loss_note = self._lost_blocks_note() if restarts_meta else ""
+        note = "; ".join(filter(None, (self._status.settings_watch.note, loss_note)))
+        return pb.ControlUnitReply(unit=answer, note=note, loss_note=loss_note)
 
     def _lost_blocks_note(self) -> str:
         """Returns a note if a restart of the MetaService empties the pool, else ""."""

@@ -309,7 +309,7 @@ async def source_scripts(run: Run, scripts: Sequence[str], seconds: float) -> di
 
 def describe_query_failure(result: CommandResult) -> str:
     """Returns why a command gave no answer, without its command line."""
-    return result.describe().removeprefix(f"{' '.join(result.argv[:3])}: ") or "it printed something else"
+    return result.describe_failure() or "it printed something else"
 
 
 async def _image_stamp(start: StartEnvironment, packages: Sequence[str]) -> str:

@@ -99,12 +99,10 @@ async def probe_interpreter(
         [python, "-I", "-c", PROBE, *packages], timeout_seconds=timeout_seconds, env=env, user=user
     )
     if not result.ok:
-        # describe() begins with the first three words of the command.
-        why = result.describe().removeprefix(f"{python} -I -c: ")
         return MemcacheInstall(
             runtime="wheel",
             python=python,
-            problem=f"the interpreter {python} {why}",
+            problem=f"the interpreter {python} {result.describe_failure()}",
             interpreter_fault=result.fault,
         )
     answer = parse_probe(result.stdout)

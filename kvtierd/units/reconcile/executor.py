@@ -15,7 +15,7 @@ from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import UnitBackend, UnitProcess
 from kvtierd.units.in_place import can_restart_in_place, restart_in_place
 from kvtierd.units.reconcile.managed_unit import ManagedUnit
-from kvtierd.units.reconcile.problems import UnitProblems
+from kvtierd.units.reconcile.problems import RESTART_SOURCE, UnitProblems
 from kvtierd.units.reconcile.sampler import UnitSampler
 from kvtierd.units.reconcile.started_specs import StartedSpecs
 from kvtierd.units.unit_state import (
@@ -241,7 +241,7 @@ class UnitExecutor:
     def _set_restart_error(self, managed: ManagedUnit, spec: UnitSpec, error: str | None) -> None:
         """Sets or clears (``None``) the unit's restart problem and the digest of the specification that failed."""
         managed.failed_restart_digest = spec.digest if error else ""
-        self._problems.report(spec.id, "restart", error)
+        self._problems.report(spec.id, RESTART_SOURCE, error)
 
     def _set_started_spec(self, managed: ManagedUnit, spec: UnitSpec) -> None:
         """Sets ``managed.started_spec``, and saves a changed specification to disk."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
+RESTART_SOURCE = "restart"  # of the problem that a restart in place has failed
+
 
 class UnitProblems:
     """The problems of all units: at most one text for each unit and source. A reported change sets ``wake``."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvtierd.units.reconcile.managed_unit import ManagedUnit
-from kvtierd.units.reconcile.problems import UnitProblems
+from kvtierd.units.reconcile.problems import RESTART_SOURCE, UnitProblems
 from kvtierd.units.reconcile.stop_intents import StopIntents
 from kvtierd.units.unit_state import (
     UnitState,
@@ -57,7 +57,7 @@ class ViewBuilder:
         healthy = status.state in {UnitState.READY, UnitState.DEGRADED} and status.failing_since is None
         restarting = managed.restart_requested is not None
         has_outage = self._problems.has_outage(managed.spec.id)
-        waits_for_port = managed.port_conflict is not None and managed.port_conflict in status.reason
+        reason = self._display_reason(managed)
         # The lifecycle ends the reason of every failed unit with advice, but a problem may replace that reason.
         advised = status.state is UnitState.FAILED and self._overriding_problem(managed) is None
         has_start_error = bool(status.start_error) and managed.spec.accepts(status.start_error_digest)
@@ -67,7 +67,7 @@ class ViewBuilder:
             name=managed.spec.name,
             group=managed.spec.group,
             state=status.state,
-            reason=self._display_reason(managed),
+            reason=reason,
             pid=process.pid if process is not None and process.running else None,
             since_unix_seconds=managed.since_unix_seconds,
             restarts=status.restarts,
@@ -78,8 +78,10 @@ class ViewBuilder:
             instance=managed.instance,
             last_exit=status.last_exit,
             serving=healthy and not restarting and not has_outage,
-            port_held=status.state is UnitState.PLANNED and waits_for_port,
+            port_held=status.state is UnitState.PLANNED and status.waits_for_port,
             advised=advised,
+            cause=status.failure_cause if advised else reason,
+            old_process_serves=RESTART_SOURCE in self._problems.for_unit(managed.spec.id),
             failed_starts=status.failed_starts,
             start_error=status.start_error if has_start_error else "",
             earlier_start_error="" if has_start_error else status.start_error,

@@ -34,12 +34,6 @@ def test_an_older_daemon_waits_no_longer_for_a_switchover_than_it_did(run, optio
     assert (request.wait_seconds, request.max_wait_seconds) == (60, max_wait_seconds)
 
 
-def test_a_failed_switchover_of_an_older_daemon_is_a_failure(run, capsys):
-    reply = pb.SwitchoverReply(epoch=3, note="a does not serve yet; kvtierctl status there says why")
-    assert run([reply], "switchover", "a") == 1
-    assert not capsys.readouterr().out
-
-
 @pytest.mark.parametrize(("verb", "reached"), [("start", "ready"), ("restart", "ready"), ("stop", "stopped")])
 @pytest.mark.parametrize("lasts", [True, False])
 def test_the_first_unit_is_looked_at_again_after_the_last(run, verb, reached, lasts):

@@ -136,18 +136,18 @@ def test_a_unit_that_was_failing_before_holds_up_a_halted_change_only_during_its
 class Daemon:
     """Shows ``statuses`` one by one after a request for a restart, and answers that when all have been seen."""
 
-    def __init__(self, before, *statuses, note=""):
+    def __init__(self, before, *statuses, **notes):
         self.requests = []
         self._status = before
         self._statuses = list(statuses)
-        self._note = note
+        self._notes = notes
         self._has_shown_all = threading.Event()
 
     def answer(self, rpc, request):
         if rpc == "ControlUnit":
             self.requests.append(request)
             assert not self._statuses or self._has_shown_all.wait(LONGEST_SECONDS)
-            return pb.ControlUnitReply(unit=self._status.units[0], note=self._note)
+            return pb.ControlUnitReply(unit=self._status.units[0], **self._notes)
         if self.requests and self._statuses:
             self._status = self._statuses.pop(0)
             if not self._statuses:
@@ -213,11 +213,13 @@ def test_restart_names_an_edit_first_and_asks_on_a_terminal(
 ):
     monkeypatch.setattr("kvtierd.cli.units.is_interactive", lambda: is_terminal)
     monkeypatch.setattr("typer.confirm", lambda _: answer)
-    daemon = Daemon(status(engine(), edit_note=EDIT), note=f"{EDIT}; blocks are lost")
+    daemon = Daemon(
+        status(engine(), edit_note=EDIT), note=f"{EDIT}; blocks are lost", loss_note="blocks are lost"
+    )
     code, _, err = restart(daemon, *options)
     assert (code, bool(daemon.requests)) == (0 if is_restarted else 1, is_restarted)
     assert (err.count(EDIT), "warning: blocks are lost" in err) == (1, is_restarted)
 
 
-def test_an_older_daemon_s_note_of_an_edit_is_still_shown(restart):
+def test_an_edit_that_is_found_only_during_the_restart_is_named_too(restart):
     assert EDIT in restart(Daemon(status(engine()), note=EDIT))[2]

@@ -6,7 +6,6 @@ from unittest import mock
 
 import pytest
 
-from kvtierd.base.wording import OLD_PROCESS_SERVES
 from kvtierd.cli.rollout.readiness import check_units
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.doctor.gateway_precheck import replaced_file_refusals
@@ -84,7 +83,7 @@ def test_apply_does_not_wait_for_a_gateway_that_has_failed_to_take_a_new_key():
     now = pb.StatusReply(
         units=[
             pb.Unit(
-                id=GATEWAY, kind="gateway", state="degraded", reason=f"{OLD_PROCESS_SERVES}: no such cipher"
+                id=GATEWAY, kind="gateway", state="degraded", reason="no such cipher", old_process_serves=True
             )
         ]
     )

@@ -398,10 +398,21 @@ async def test_a_failed_unit_says_once_how_to_start_it_also_with_a_problem(world
     world.backend.refuse["start", "kvtier-engine-a"] = UnitError("no such program", code="unit.exec")
     await world.steps()
     assert unit_message(world.view()).advised
+    assert world.view().cause == "no such program"
     assert unit_reason(unit_message(world.view())).count("kvtierctl start") == 1
     world.supervisor.set_problem("kvtier-engine-a", source, "no answer")
     shown = unit_reason(unit_message(world.view()))
     assert shown == "no answer (no further try until kvtierctl start kvtier-engine-a)"
+    assert world.view().cause == "no answer"
+
+
+async def test_only_a_failed_restart_in_place_says_that_the_old_process_serves(world: World) -> None:
+    world.plan = [spec()]
+    await world.steps()
+    world.supervisor.set_problem("kvtier-engine-a", "frozen", "no answer")
+    assert not unit_message(world.view()).old_process_serves
+    world.supervisor.set_problem("kvtier-engine-a", "restart", "no such cipher")
+    assert unit_message(world.view()).old_process_serves
 
 
 async def test_other_start_errors_are_retried(world: World) -> None:
