@@ -63,8 +63,8 @@ def status(**unit):
         ),
         (status(pid=2, stale=True), "unknown"),
         (status(pid=2, state="degraded"), "unknown"),
-        (status(state="backoff", restarts=1), "unknown"),
-        (status(state="backoff", restarts=2), "fail"),
+        (status(state="backoff", restarts=2), "unknown"),
+        (status(state="backoff", failed_starts={"count": 1, "error": "exit 1"}), "fail"),
         (status(state="failed", since=5), "fail"),
     ],
 )
