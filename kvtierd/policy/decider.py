@@ -9,15 +9,16 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
+from kvtierd.base.held_since import HeldSince
+from kvtierd.base.problems import Problem
 from kvtierd.errors import StateError
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.finding import Finding, FindingState, Rule
 from kvtierd.policy.limits import ActionLimits, DecisionContext, GivenAdvice
-from kvtierd.policy.problems import LastingErrors
 from kvtierd.policy.proposals import (
     ActionState,
     Proposal,
@@ -44,6 +45,7 @@ class Explanation:
         verdict: "fires", or why the rule does not.
         next_seconds: The earliest that it could fire if all stays as it is; ``None`` if unknown.
         proposal: What the rule would do.
+        category: The verdict without its changing figures; "" if it has none.
     """
 
     rule: str
@@ -53,6 +55,7 @@ class Explanation:
     verdict: str
     next_seconds: float | None = None
     proposal: Proposal | None = None
+    category: str = ""
 
     @property
     def fires(self) -> bool:
@@ -80,9 +83,11 @@ class Decider:
         self.limits = ActionLimits(policy)
         self.last: Decision | None = None
         self._now = -math.inf
-        self._holding_since: dict[tuple[str, str], float] = {}  # a finding's name -> since when it has held
+        self._holding_since: HeldSince[tuple[str, str]] = HeldSince()  # by a finding's name
+        # Likewise, for the problems. Unlike the hold times, these do not start again when a rule fires.
+        self._problem_since: HeldSince[tuple[str, str]] = HeldSince()
         self._history = ActionHistory()
-        self._errors = LastingErrors()
+        self._problems: list[Problem] = []
         self._explanations: tuple[Explanation, ...] = ()
 
     def step(self, snapshot: Snapshot, context: DecisionContext | None = None) -> tuple[Proposal, ...]:
@@ -124,9 +129,9 @@ class Decider:
                 if explanation.fires and explanation.proposal is not None:
                     # At once, so that the limits count this action when they judge the less urgent findings.
                     fired.append(self._fire(finding, explanation.proposal, now))
-        self._errors.update(findings, now)
-        finding_names = {finding.name for finding, _ in findings}
-        self._holding_since = {name: at for name, at in self._holding_since.items() if name in finding_names}
+        self._update_problems(findings, now)
+        still_found = [finding.name for finding, _ in findings if finding.name in self._holding_since]
+        self._holding_since.observe(still_found, now)
         self._explanations = tuple(explanations)
         return tuple(fired)
 
@@ -149,9 +154,24 @@ class Decider:
         """Returns the verdicts of the last step, the most urgent rule first."""
         return self._explanations
 
-    def problems(self) -> list[str]:
-        """Returns a line for each lasting finding of severity "error" in the last step, the most urgent rule first."""
-        return self._errors.problems
+    def problems(self) -> list[Problem]:
+        """Returns the problems of the last step's lasting findings, the most urgent rule first."""
+        return self._problems
+
+    def _update_problems(self, findings: Sequence[tuple[Finding, float]], now: float) -> None:
+        """Renews the problems from all findings of one step, each with its rule's hold time in seconds."""
+        holding = [finding.name for finding, _ in findings if finding.problem_kind is not None]
+        between = [finding.name for finding, _ in findings if finding.state == FindingState.BETWEEN]
+        not_cleared = [name for name in between if name in self._problem_since]
+        self._problem_since.observe([*holding, *not_cleared], now)
+        self._problems = []
+        for finding, hold_seconds in findings:
+            kind = finding.problem_kind
+            proposal = finding.proposal
+            if kind and proposal and now - self._problem_since[finding.name] >= hold_seconds:
+                self._problems.append(
+                    kind(proposal.reason, hint=_describe_remedy(proposal), subject=finding.key)
+                )
 
     def why_rule_waits(self, rule: str) -> str:
         """Returns the first verdict that keeps a proposal of this rule from firing.
@@ -180,12 +200,12 @@ class Decider:
         if now < self._now:
             # The clock went backwards, so the hold times are invalid.
             self._holding_since.clear()
-            self._errors = LastingErrors()
+            self._problem_since.clear()
             self.limits.clamp_times(now)
             self._history.clamp_times(self.policy, now)
         elif now - self._now > self.policy.stale:
             self._holding_since.clear()  # a condition may have cleared during the gap between snapshots
-            self._errors = LastingErrors()
+            self._problem_since.clear()
         self._now = now
 
     def _judge_finding(
@@ -223,17 +243,17 @@ class Decider:
             blocked = self.limits.why_not_act(finding.proposal, rule, now, context, snapshot.master)
         due = since + hold
         if now < due:
-            # ``simulate.simulate_policy`` groups verdicts by their text before ":" or " for ", so changing figures go
-            # after these.
             verdict = f"holds for {format_duration(now - since)} of {format_duration(hold)}"
             later = due if blocked is None else _earliest_firing_time(due, blocked.until_seconds)
-            return self._build_explanation(finding, verdict, later)
+            return self._build_explanation(finding, verdict, later, "holds")
         if blocked is not None:
-            return self._build_explanation(finding, blocked.why, blocked.until_seconds)
+            return self._build_explanation(finding, blocked.why, blocked.until_seconds, blocked.category)
         return self._build_explanation(finding, _FIRES, now)
 
     @staticmethod
-    def _build_explanation(finding: Finding, verdict: str, next_seconds: float | None = None) -> Explanation:
+    def _build_explanation(
+        finding: Finding, verdict: str, next_seconds: float | None = None, category: str = ""
+    ) -> Explanation:
         return Explanation(
             finding.rule,
             finding.key or finding.target,
@@ -242,6 +262,7 @@ class Decider:
             verdict,
             next_seconds,
             finding.proposal,
+            category,
         )
 
     def _fire(self, finding: Finding, proposal: Proposal, now: float) -> Proposal:
@@ -297,6 +318,15 @@ class Decider:
         self._history = history
         self.last = last
         return ""
+
+
+def _describe_remedy(proposal: Proposal) -> str:
+    if proposal.is_advice:
+        return proposal.action.text
+    return (
+        f"the remedy of the rule {proposal.rule} is to {proposal.action.text};"
+        " kvtierctl why says whether it is under way"
+    )
 
 
 def _earliest_firing_time(due: float, until: float | None) -> float | None:

@@ -6,6 +6,7 @@ import dataclasses
 import enum
 from collections.abc import Callable, Iterator
 
+from kvtierd.base.problems import ProblemKind
 from kvtierd.observe.snapshot import (
     Snapshot,
 )
@@ -37,7 +38,8 @@ class Finding:
         key: Separates the hold times of findings with the same target (a host, a direction).
         waiting: Why there is nothing to do yet.
         until_seconds: Until when, where that is known.
-        has_own_problem: The unit's or the pool's state names this cause in the status, so the finding adds no problem.
+        problem_kind: What the status reports once it has held for the rule's hold time, whether or not the rule may act.
+            ``None`` for a lesser finding, and where the unit's or the pool's state names the cause.
     """
 
     rule: str
@@ -48,7 +50,7 @@ class Finding:
     key: str = ""
     waiting: str = ""
     until_seconds: float | None = None
-    has_own_problem: bool = False
+    problem_kind: ProblemKind | None = None
 
     @property
     def name(self) -> tuple[str, str]:

@@ -81,10 +81,14 @@ class GivenAdvice:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class BlockReason:
-    """Why a proposal must wait, and until when (``None`` if unknown)."""
+    """Why a proposal must wait, and until when (``None`` if unknown).
+
+    ``category`` is ``why`` without its changing figures, if it has any.
+    """
 
     why: str
     until_seconds: float | None = None
+    category: str = ""
 
 
 class ActionLimits:
@@ -168,7 +172,7 @@ class ActionLimits:
         until = given.at_seconds + wait
         if now >= until:
             return None
-        return BlockReason(f"said {format_duration(now - given.at_seconds)} ago", until)
+        return BlockReason(f"said {format_duration(now - given.at_seconds)} ago", until, "said lately")
 
     def why_not_act(
         self, proposal: Proposal, rule: Rule, now: float, context: DecisionContext, master: str
@@ -243,7 +247,7 @@ class ActionLimits:
                 if done.direction and done.direction == opposite_of(proposal.direction):
                     waits.append((done.at_seconds + policy.reversal, f"it would reverse {done.rule}"))
         until, why = max(waits, default=(now, ""))
-        return BlockReason(f"{why}: {format_duration(until - now)} more", until) if until > now else None
+        return BlockReason(f"{why}: {format_duration(until - now)} more", until, why) if until > now else None
 
     def why_over_budget(self, proposal: Proposal, now: float) -> BlockReason | None:
         """Returns the hourly budget that the proposal would exceed, and when there is room again; else ``None``.
@@ -263,10 +267,10 @@ class ActionLimits:
                 continue
             why = f"budget: {len(spent)} of {budget} {what} within the hour"
             if not allowed:
-                return BlockReason(why)
+                return BlockReason(why, category="budget")
             # There is room again when the oldest of the last ``allowed`` actions is an hour old.
             start_times = sorted(action.at_seconds for action in spent)
-            return BlockReason(why, start_times[-allowed] + HOUR_SECONDS)
+            return BlockReason(why, start_times[-allowed] + HOUR_SECONDS, "budget")
         return None
 
     def _applicable_budgets(

@@ -82,9 +82,7 @@ def simulate_policy(
             )
         for explanation in decider.explain():
             if explanation.state == FindingState.HOLDS and not explanation.fires:
-                # Cuts off the changing figures, as in "budget: ..." and "holds for ...", so that like
-                # verdicts count together. The wording comes from ``Decider`` and ``ActionLimits``.
-                why = explanation.verdict.partition(":")[0].partition(" for ")[0]
+                why = explanation.category or explanation.verdict
                 counts = kept_back.setdefault(explanation.rule, {})
                 counts[why] = counts.get(why, 0) + 1
     return SimulationResult(count, first, last, tuple(decided), kept_back)

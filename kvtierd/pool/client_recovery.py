@@ -11,6 +11,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
+from kvtierd.base.held_since import HeldSince
 from kvtierd.cluster.leadership import PoolRank
 from kvtierd.memcache.rest_replies import PROVIDER, UNKNOWN_ROLE
 
@@ -114,7 +115,7 @@ class ClientRecovery:
     clients: Mapping[str, PoolClient] = dataclasses.field(default_factory=dict)
     awaited: frozenset[str] = frozenset()
     overdue: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    _missing_since: dict[tuple[str, str | None], float] = dataclasses.field(default_factory=dict)
+    _missing_since: HeldSince[tuple[str, str | None]] = dataclasses.field(default_factory=HeldSince)
     # Engine runs that had no link before the MetaService changed: they are not expected after it.
     _already_unlinked: frozenset[tuple[str, str | None]] = frozenset()
 
@@ -156,8 +157,7 @@ class ClientRecovery:
             self.generation += 1
         direct = clustered and not meta.instance
         holder_seconds = DIRECT_HOLDER_DEADLINE_SECONDS if direct else HOLDER_DEADLINE_SECONDS
-        missing = {}
-        overdue = {}
+        missing = {}  # by run: why it is not connected
         for unit, client in clients.items():
             run = (unit, client.instance)
             expected = (
@@ -169,17 +169,20 @@ class ClientRecovery:
             # Behind an endpoint ranks are unknown until the pool opens, which can take longer than a holder's deadline.
             ranks_unknown = client.holder and meta.instance and not meta.open
             why = why_disconnected(client, None if ranks_unknown else meta.ranks)
-            if not expected or (meta.up and not why):
-                continue
-            # The deadline begins anew while the MetaService is down or busy, and whenever it is replaced.
-            missing[run] = (
-                now_seconds if changed or meta.is_busy else self._missing_since.get(run, now_seconds)
-            )
+            if expected and (why or not meta.up):
+                missing[run] = why
+        # The deadline begins anew while the MetaService is down or busy, and whenever it is replaced.
+        if changed or meta.is_busy:
+            self._missing_since.clear()
+        self._missing_since.observe(missing, now_seconds)
+        overdue = {}
+        for run, since_seconds in self._missing_since.items():
+            unit, _instance = run
+            client = clients[unit]
             deadline_seconds = holder_seconds if client.holder else RECONNECT_DEADLINE_SECONDS
-            late = not client.follows or now_seconds - missing[run] >= deadline_seconds
+            late = not client.follows or now_seconds - since_seconds >= deadline_seconds
             if (meta.up and late) or (client.fenced and client.holder):
-                overdue[unit] = why
-        self._missing_since = missing
+                overdue[unit] = missing[run]
         self.overdue = overdue
         self.awaited = frozenset(unit for unit, _ in missing if unit not in overdue)
         if meta.up and not self.awaited:

@@ -6,6 +6,7 @@ import math
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.events import EventLog
+from kvtierd.base.held_since import HeldSince
 from kvtierd.base.wording import pluralize
 from kvtierd.endpoint.control import DRAIN_SECONDS
 from kvtierd.endpoint.relay.actions import LOAD_WAIT_SECONDS
@@ -29,13 +30,12 @@ class EndpointEvents:
         self._next_refusal_event_seconds = -math.inf
         # Of the latest run of refusals without a gap.
         self._first_refusal_seconds = self._last_refusal_seconds = -math.inf
-        self._unlinked_since_seconds: dict[int, float] = {}  # by pid
+        self._unlinked_since: HeldSince[int] = HeldSince()  # by pid
 
     @property
     def unlinked_pids(self) -> list[int]:
         """The pids of the pool's members that could reach the MetaService, but have had no link for a while."""
-        before = monotonic_seconds() - UNLINKED_SECONDS
-        return sorted(pid for pid, since in self._unlinked_since_seconds.items() if since <= before)
+        return sorted(self._unlinked_since.lasting(UNLINKED_SECONDS, monotonic_seconds()))
 
     @property
     def is_refusing_saves(self) -> bool:
@@ -81,9 +81,7 @@ class EndpointEvents:
         clients = status.clients if status.reachable and status.is_open else ()
         members = [client for client in clients if client.joined and client.connected]
         unlinked = [client for client in members if not client.back and not client.fenced]
-        pids = [client.pid for client in unlinked if client.pid]
-        now = monotonic_seconds()
-        self._unlinked_since_seconds = {pid: self._unlinked_since_seconds.get(pid, now) for pid in pids}
+        self._unlinked_since.observe([client.pid for client in unlinked if client.pid], monotonic_seconds())
 
     def _report_gate(self, before: GateStatus, gate: GateStatus) -> None:
         """Adds events for dropped blocks, refused saves, and a reuse gate that has turned itself off or filled up."""

@@ -8,8 +8,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvtierd import __version__
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.wording import join_names, pluralize
 from kvtierd.plan.model import NodePlan
+from kvtierd.plan.units import ENDPOINT_ID
 from kvtierd.pool.endpoint_status import EndpointStatus
 
 LONG_DRAIN_SECONDS = 25.0  # beyond a usual action, and the expiry of a drain whose daemon has died
@@ -17,11 +19,18 @@ SAVES_PAUSED_NOTE = (
     "the pool takes no saves for some seconds, since a copy from before a broken link may still be open;"
     " lookups and loads go on"
 )
+LONG_DRAIN = ProblemKind("tier.long-drain", "All lookups miss, because a drain of the pool does not end.")
+GATE_OFF = ProblemKind(
+    "tier.gate-off", "The reuse gate has turned itself off, so a crash would empty the pool."
+)
+SAVES_REFUSED = ProblemKind(
+    "tier.saves-refused", "The reuse gate keeps refusing saves, because a provider is slow."
+)
 
 
 def endpoint_problems(
     status: EndpointStatus, drain_actions: Sequence[str], *, refuses_saves: bool
-) -> list[str]:
+) -> list[Problem]:
     """Returns the problems for ``kvtierctl status``: a long drain, and a gate that is off or refuses saves.
 
     Args:
@@ -31,21 +40,33 @@ def endpoint_problems(
     """
     problems = []
     if status.draining_seconds >= LONG_DRAIN_SECONDS:
-        remedy = "it ends with that" if drain_actions else "if it does not end, kvtierctl restart endpoint"
         problems.append(
-            f"all lookups have missed for over {LONG_DRAIN_SECONDS:g} s: {_describe_drain(drain_actions)}; {remedy}"
+            LONG_DRAIN(
+                f"all lookups have missed for over {LONG_DRAIN_SECONDS:g} s",
+                cause=_describe_drain(drain_actions),
+                hint="it ends with that"
+                if drain_actions
+                else "if it does not end, kvtierctl restart endpoint",
+                unit=ENDPOINT_ID,
+            )
         )
     if status.gate.off_reason:
         problems.append(
-            f"the reuse gate has turned itself off ({status.gate.off_reason}),"
-            " so a crash of the MetaService empties the pool;"
-            " kvtierctl restart endpoint turns it on; if that does not last, set [pool] reuse_gate = false"
-            " and report it with kvtierctl support-bundle"
+            GATE_OFF(
+                f"the reuse gate has turned itself off ({status.gate.off_reason}),"
+                " so a crash of the MetaService empties the pool",
+                hint="kvtierctl restart endpoint turns it on; if that does not last, set [pool] reuse_gate = false"
+                " and report it with kvtierctl support-bundle",
+                unit=ENDPOINT_ID,
+            )
         )
     if refuses_saves:
         problems.append(
-            "the reuse gate keeps refusing saves, because a provider or its endpoint does not answer in time;"
-            " look for a frozen or overloaded one with kvtierctl status --cluster"
+            SAVES_REFUSED(
+                "the reuse gate keeps refusing saves, because a provider or its endpoint does not answer in time",
+                hint="look for a frozen or overloaded one with kvtierctl status --cluster",
+                unit=ENDPOINT_ID,
+            )
         )
     return problems
 

@@ -6,6 +6,8 @@ import sys
 from collections.abc import Sequence
 
 from kvtierd.base.clock import monotonic_seconds
+from kvtierd.base.held_since import HeldSince
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import suppress_and_log
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.endpoint.control import EndpointControl
@@ -37,6 +39,28 @@ from kvtierd.units.views import UnitView
 
 UNREACHED_SECONDS = 10.0  # a shorter gap comes with every restart of the MetaService, and is no problem
 
+POOL_DOWN = ProblemKind(
+    "tier.down", "The MetaService is down, or the cluster has no master.", is_cluster_wide=True
+)
+POOL_NOT_READY = ProblemKind(
+    "tier.not-ready", "The pool lacks memory, or is recovering.", is_cluster_wide=True
+)
+POOL_CLOSED = ProblemKind(
+    "tier.closed", "The pool serves its clients, but new ones cannot join.", is_cluster_wide=True
+)
+PROVIDER_STOPPED = ProblemKind(
+    "tier.provider-stopped", "The pool is not ready without a stopped engine's memory."
+)
+META_UNREACHED = ProblemKind("tier.unreached", "This node's endpoint does not reach the MetaService.")
+CLIENT_UNLINKED = ProblemKind(
+    "tier.client-unlinked", "A client of the pool has lost its link, and does not reconnect."
+)
+MASTER_ENDPOINT = ProblemKind(
+    "tier.master-endpoint",
+    "The master's endpoint keeps all nodes from storing or finding blocks.",
+    is_cluster_wide=True,
+)
+
 
 class PoolLink:
     """The daemon's access to the pool. Other components read the attributes; only the methods change them.
@@ -58,8 +82,7 @@ class PoolLink:
         self.endpoint: EndpointControl | None = None
         self.status: EndpointStatus | None = None
         self._last_known_status: EndpointStatus | None = None  # kept while the endpoint gives none
-        self._reachability: object = None  # see ``_update_reachability_timer``
-        self._reachability_since_seconds = 0.0
+        self._reachability_since: HeldSince[object] = HeldSince()
         self._same_reachability_seconds = 0.0
         self.recovery = ClientRecovery()
         self.drains = PoolDrains(node, lambda: self.endpoint, lambda: self.controller, self.refresh)
@@ -149,16 +172,16 @@ class PoolLink:
         """Measures for how long the endpoint has said the same about reaching one MetaService."""
         status = self.status
         now = monotonic_seconds()
-        reachability = None
         # During a replay or a purge the MetaService may be slow to answer, and its progress is watched instead.
         is_busy = self.controller is not None and self.controller.is_busy
-        if status is not None and not is_busy:
-            instance = self._node.supervisor.instance(META_ID)
-            reachability = (status.epoch, instance, status.reachable, status.meta_ignores_handshakes)
-        if reachability is None or reachability != self._reachability:
-            self._reachability = reachability
-            self._reachability_since_seconds = now
-        self._same_reachability_seconds = now - self._reachability_since_seconds
+        if status is None or is_busy:
+            self._reachability_since.clear()
+            self._same_reachability_seconds = 0.0
+            return
+        instance = self._node.supervisor.instance(META_ID)
+        reachability = (status.epoch, instance, status.reachable, status.meta_ignores_handshakes)
+        self._reachability_since.observe([reachability], now)
+        self._same_reachability_seconds = now - self._reachability_since[reachability]
 
     @property
     def ignored_handshakes_seconds(self) -> float:
@@ -290,22 +313,26 @@ class PoolLink:
             return False
         return not client.pids.isdisjoint(self._endpoint_events.unlinked_pids)
 
-    def problems(self, views: Sequence[UnitView]) -> list[str]:
+    def problems(self, views: Sequence[UnitView]) -> list[Problem]:
         """Returns why the pool does not work in full, with the remedies that only an operator can apply."""
         problems = self._readiness_problems(views) + self.endpoint_problems()
         if self.controller is not None:
             problems += self.stuck_segments.problems()
         units = {pid: client.unit for client in self.recovery.clients.values() for pid in client.pids}
         for pid in self._endpoint_events.unlinked_pids if self.status is not None else ():
-            remedy = f"kvtierctl restart {units[pid]}" if pid in units else "restart that process"
-            problems.append(
-                f"process {pid} has lost its link to the MetaService, and gets nothing from the pool; {remedy}"
-            )
+            unit = units.get(pid, "")
+            message = f"process {pid} has lost its link to the MetaService, and gets nothing from the pool"
+            hint = f"kvtierctl restart {unit}" if unit else "restart that process"
+            problems.append(CLIENT_UNLINKED(message, hint=hint, unit=unit))
         if (view := self._remote_master_view) is not None:
-            problems += [f"on the master {view.master}, {problem}" for problem in view.endpoint_problems]
+            hint = f"see kvtierctl status on {view.master}"
+            problems += [
+                MASTER_ENDPOINT(f"on the master {view.master}, {text}", hint=hint, subject=view.master)
+                for text in view.endpoint_problems
+            ]
         return problems
 
-    def endpoint_problems(self) -> list[str]:
+    def endpoint_problems(self) -> list[Problem]:
         """Returns what keeps this node's endpoint from storing or finding blocks.
 
         On the master that affects all nodes.
@@ -331,42 +358,43 @@ class PoolLink:
         return view if view is not None and view.master != membership.name else None
 
     def _has_operator_stopped_meta(self, views: Sequence[UnitView]) -> bool:
-        """Returns whether the MetaService is stopped while other units run, and not because of another master."""
+        """Returns whether the MetaService is stopped, and not because of another master."""
         is_stopped = any(view.kind == "meta" and view.state is UnitState.STOPPED for view in views)
-        others_run = any(view.started for view in views if view.kind != "gateway")
-        return is_stopped and others_run and not self._node.supervisor.is_suspended(META_ID)
+        return is_stopped and not self._node.supervisor.is_suspended(META_ID)
 
-    def _readiness_problems(self, views: Sequence[UnitView]) -> list[str]:
+    def _readiness_problems(self, views: Sequence[UnitView]) -> list[Problem]:
         """Returns why the pool accepts no clients or is not reached; empty if an operator stopped the MetaService.
 
         A pool that accepts clients counts as not reached only after ``UNREACHED_SECONDS``.
         """
         if self._has_operator_stopped_meta(views):
-            return []  # ``report.partial_stop_problems`` names that cause and its command
+            return []  # the status names the stopped units and their command
         if not self.is_unready:
             return (
                 self._reachability_problems() if self._same_reachability_seconds >= UNREACHED_SECONDS else []
             )
         plan = self._node.plan
-        problems = [self.pool_view.describe()]
+        problems = [_unready_pool_problem(self.pool_view)]
         if self.pool_view.state != "meta_up" or plan is None:
             return problems
         problems += [
-            f"{v.id} is stopped and brings no memory to the pool; kvtierctl start {v.id}"
+            PROVIDER_STOPPED(
+                f"{v.id} is stopped and brings no memory to the pool",
+                hint=f"kvtierctl start {v.id}",
+                unit=v.id,
+            )
             for v in views
             if plan.pool.placement == "engine" and v.kind == "engine" and v.state is UnitState.STOPPED
         ]
         return problems + self._reachability_problems()
 
-    def _reachability_problems(self) -> list[str]:
+    def _reachability_problems(self) -> list[Problem]:
         """Returns one problem if the endpoint reports that it does not reach the MetaService, else an empty list."""
         if self.status is None or self.status.reachable:
             return []
-        problem = (
-            f"the endpoint does not reach the MetaService ({self.status.last_error or 'no answer'});"
-            " if that lasts, kvtierctl doctor checks the connection"
-        )
-        return [problem]
+        message = f"the endpoint does not reach the MetaService ({self.status.last_error or 'no answer'})"
+        hint = "if that lasts, kvtierctl doctor checks the connection"
+        return [META_UNREACHED(message, hint=hint, unit=ENDPOINT_ID)]
 
     def _pool_view_from_master(self) -> PoolView:
         """Returns the pool's state as the master has published it; "down" if no master is known."""
@@ -376,6 +404,13 @@ class PoolLink:
             return PoolView(reasons=(membership.leadership.why or "no master is known",))
         reasons = () if view.tier_state == "joinable" else (_why_master_not_joinable(view),)
         return PoolView(view.tier_state, reasons, "serving")  # type: ignore[arg-type]
+
+
+def _unready_pool_problem(view: PoolView) -> Problem:
+    """Returns the problem of a pool that accepts no clients."""
+    kind = {"down": POOL_DOWN, "pool_ready": POOL_CLOSED}.get(view.state, POOL_NOT_READY)
+    hint = "that ends by itself" if view.progress else "if that lasts, run kvtierctl doctor"
+    return kind(view.summary, cause="; ".join(view.reasons), hint=hint)
 
 
 def _why_master_not_joinable(view: ClusterView) -> str:

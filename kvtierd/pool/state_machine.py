@@ -21,6 +21,7 @@ import enum
 import math
 from typing import Any, Literal, Self
 
+from kvtierd.base.held_since import HeldSince
 from kvtierd.memcache.health import (
     MAX_JOIN_SECONDS,
     ExpectedPool,
@@ -144,8 +145,12 @@ class PoolView:
 
     def describe(self) -> str:
         """Returns the state and its reasons as one line, for events and status."""
-        text = _DESCRIPTIONS.get(self.state, f"the pool is {self.state}")  # a newer master may publish others
-        return text + (f": {'; '.join(self.reasons)}" if self.reasons else "")
+        return self.summary + (f": {'; '.join(self.reasons)}" if self.reasons else "")
+
+    @property
+    def summary(self) -> str:
+        """The state in words."""
+        return _DESCRIPTIONS.get(self.state, f"the pool is {self.state}")  # a newer master may publish others
 
 
 NO_POOL = PoolView(reasons=("the settings have no [pool]",))
@@ -205,7 +210,7 @@ class PoolStateMachine:
         self.doubt = ""
         self._purging_instance: str | None = None  # the instance that is being purged
         self._next_purge_seconds = 0.0
-        self._unknown_since_seconds: dict[int, float] = {}  # by rank
+        self._role_unknown_since: HeldSince[int] = HeldSince()  # by rank
         self._next_cut_seconds = 0.0
         self._cuts: collections.Counter[int] = collections.Counter()  # by the rank that they were made for
         # The ranks that had not come back when that wait ended.
@@ -327,7 +332,7 @@ class PoolStateMachine:
         self._waiting_since_seconds = sample.now_seconds
         self._replay.keys = 0
         self._given_up_ranks = ()
-        self._unknown_since_seconds = {}
+        self._role_unknown_since.clear()
         if not sample.clients_alive or sample.many_nodes:
             self._members = {}
         if unclean:
@@ -399,7 +404,7 @@ class PoolStateMachine:
         unknown = ranks_with_unknown_role(pool.cluster)
         # A replay can delay the reports, and a cut would make it begin again.
         timed = () if self._replay.is_under_way else unknown
-        self._unknown_since_seconds = {rank: self._unknown_since_seconds.get(rank, now) for rank in timed}
+        self._role_unknown_since.observe(timed, now)
         # Not sooner: after a cut a rank is absent for a moment, and the cut that cures one may cost another its role.
         if now >= self._next_cut_seconds + CURED_SECONDS:
             for rank in pool.cluster.roles().keys() - unknown:
@@ -418,9 +423,7 @@ class PoolStateMachine:
         self, sample: PoolInputs, seconds: float = UNKNOWN_ROLE_SECONDS
     ) -> list[int]:
         """Returns the ranks whose role has been unknown for at least ``seconds``."""
-        return [
-            rank for rank, at in self._unknown_since_seconds.items() if sample.now_seconds - at >= seconds
-        ]
+        return self._role_unknown_since.lasting(seconds, sample.now_seconds)
 
     def _ranks_with_lost_role(self, sample: PoolInputs, pool: PoolState) -> list[int]:
         """Returns the ranks that had a role, and whose role report is overdue; all overdue ranks if no endpoint

@@ -8,12 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from kvtierd.base.held_since import HeldSince
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.wording import join_names
 from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
 
 STUCK_SECONDS = 25.0  # a segment that is only waiting for leases of 10 s to end has been dropped by then
+SEGMENT_STUCK = ProblemKind(
+    "tier.segment-stuck", "The MetaService still counts the memory of a provider that is gone."
+)
 
 
 class StuckSegments:
@@ -21,7 +26,7 @@ class StuckSegments:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._since_seconds: dict[int, float] = {}  # by rank
+        self._orphaned_since: HeldSince[int] = HeldSince()  # by rank
         self._request: Restart | None = None
         self._reason = ""
 
@@ -30,10 +35,8 @@ class StuckSegments:
 
         The restart is due once a rank has been listed for ``STUCK_SECONDS``.
         """
-        self._since_seconds = {rank: self._since_seconds.get(rank, now_seconds) for rank in ranks}
-        stuck = [
-            str(rank) for rank, since in self._since_seconds.items() if now_seconds - since >= STUCK_SECONDS
-        ]
+        self._orphaned_since.observe(ranks, now_seconds)
+        stuck = [str(rank) for rank in self._orphaned_since.lasting(STUCK_SECONDS, now_seconds)]
         request = self._request
         if not stuck:
             self._reason = ""
@@ -45,8 +48,9 @@ class StuckSegments:
             restart = Restart(META_ID, "recovery", self._reason, target=RestartTarget.RUNNING, budgeted=True)
             self._request = self._node.queue_restart(restart)
 
-    def problems(self) -> list[str]:
+    def problems(self) -> list[Problem]:
         """Returns one problem with its remedy while a segment is stuck, else an empty list."""
         if not self._reason:
             return []
-        return [f"{self._reason}, so the pool may stop evicting and saves may fail; kvtierctl restart meta"]
+        message = f"{self._reason}, so the pool may stop evicting and saves may fail"
+        return [SEGMENT_STUCK(message, hint="kvtierctl restart meta", unit=META_ID)]

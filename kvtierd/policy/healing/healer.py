@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from kvtierd.base.clock import monotonic_seconds
+from kvtierd.base.held_since import HeldSince
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import HEALING
 from kvtierd.base.tasks import suppress_and_log
@@ -34,6 +36,9 @@ from kvtierd.pool.link import PoolLink
 # A peer that has been silent for longer counts as gone, unless its clients are connected.
 PEER_FACTS_MAX_AGE_SECONDS = 30.0
 POLL_SECONDS = 5.0  # between the master's heartbeats while an incident is open
+WRONG_BLOCKS_CACHED = ProblemKind(
+    "tier.wrong-blocks", "The pool or an engine may hold wrong blocks.", is_cluster_wide=True
+)
 
 
 class _StoredHealingState(Record):
@@ -86,7 +91,7 @@ class Healer:
         self._last_runs: dict[str, EngineRun] = {}
         self._ignores_failed_loads: dict[str, bool] = {}  # unit -> whether that run ignores failed loads
         self._flushes: dict[Restart, bool] = {}  # pending request -> whether its engine was exposed meanwhile
-        self._purgeable_since: dict[tuple[int, str], float] = {}  # by an incident's id
+        self._purgeable_since: HeldSince[tuple[int, str]] = HeldSince()  # by an incident's id
         self._announced: tuple[Incident, ...] = ()
         self._next_poll_seconds = 0.0
 
@@ -208,12 +213,7 @@ class Healer:
             last = self._last_runs.get(spec.id)
             if not weights and last is not None and last.instance == view.instance:
                 weights = last.weights  # a run that is stopping reports none
-            outcome = spec.on_failed_load
-            if outcome == "unknown" and not view.stale:
-                # An earlier release has started it from the same settings, but without a guard.
-                lacks_guard = planned.pool_guard is not None and spec.pool_guard is None
-                outcome = "ignores" if lacks_guard else planned.on_failed_load
-            self._ignores_failed_loads[spec.id] = outcome == "ignores"
+            self._ignores_failed_loads[spec.id] = spec.on_failed_load == "ignores"
             self._last_runs[spec.id] = EngineRun(spec.id, view.instance, spec.plugin or "", weights, role)
             runs.append(self._last_runs[spec.id])
         return runs
@@ -244,17 +244,16 @@ class Healer:
 
     def _heal_purged_incidents(self) -> None:
         """Notes since when a purge would heal each open incident, and marks it healed if a purge began after that."""
-        keeper = self._pool.controller
-        earlier = self._purgeable_since
-        self._purgeable_since = {}
-        for incident in self.incidents.open:
-            if keeper is None or self._why_not_purge(incident) is not None:
-                continue
-            since = earlier.get(incident.id, monotonic_seconds())
-            if keeper.purge_began_seconds > since:
+        controller = self._pool.controller
+        if controller is None:
+            self._purgeable_since.clear()
+            return
+        purgeable = [incident for incident in self.incidents.open if self._why_not_purge(incident) is None]
+        self._purgeable_since.observe([incident.id for incident in purgeable], monotonic_seconds())
+        for incident in purgeable:
+            if controller.purge_began_seconds > self._purgeable_since[incident.id]:
                 self.incidents.record_purge(incident)
-            else:
-                self._purgeable_since[incident.id] = since
+                del self._purgeable_since[incident.id]
 
     def _why_not_purge(self, incident: Incident) -> str | None:
         """Returns why a purge from this node would not heal the incident now, or ``None``."""
@@ -367,8 +366,8 @@ class Healer:
             return "the pool is not ready"  # a restarted engine would wait for it
         return None
 
-    def problems(self) -> list[str]:
-        """Returns a status line for each engine with replaced weights, cause of incidents and unconfirmed load."""
+    def problems(self) -> list[Problem]:
+        """Returns a problem for each engine with replaced weights, cause of incidents and unconfirmed load."""
         by_cause: dict[str, list[Incident]] = {}
         for incident in self.incidents.open:
             by_cause.setdefault(incident.cause, []).append(incident)
@@ -386,8 +385,8 @@ class Healer:
             text += ". Purge only when this problem names no engine to stop"
         return text
 
-    def _describe_incidents(self, incidents: Sequence[Incident]) -> str:
-        """Returns the status line of open incidents with one cause: what blocks the policy, and how to heal by hand."""
+    def _describe_incidents(self, incidents: Sequence[Incident]) -> Problem:
+        """Returns the problem of open incidents with one cause: what blocks the policy, and how to heal by hand."""
         text = f"{incidents[0].cause}, so cached blocks and answers may be wrong"
         if self.quarantine.in_force:
             text += "; the pool gives no hits until they are gone"
@@ -395,7 +394,8 @@ class Healer:
         if why := no_quarantine or self._why_policy_waits():
             text += f"; the policy cannot remove them now ({why})"
         commands = self._healing_commands(incidents, must_stop=bool(no_quarantine))
-        return f"{text}. To remove them by hand: {', then '.join(commands)}"
+        hint = f"to remove them by hand: {', then '.join(commands)}"
+        return WRONG_BLOCKS_CACHED(text, hint=hint, subject=incidents[0].cause)
 
     def _healing_commands(self, incidents: Sequence[Incident], *, must_stop: bool) -> list[str]:
         """Returns the operator's steps that heal the incidents, in order. ``must_stop``: a restart is not enough."""

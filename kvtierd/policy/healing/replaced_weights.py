@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvtierd.base.clock import monotonic_seconds
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job
 from kvtierd.base.wording import unit_name
 from kvtierd.engines.client import call_engine
@@ -27,6 +28,9 @@ from kvtierd.policy.rules.healing import why_not_heal
 
 IDLE_WAIT_SECONDS: Final = 60.0  # for a moment without requests, in which L3 can be detached
 RETRY_SECONDS: Final = 30.0
+WEIGHTS_REPLACED = ProblemKind(
+    "engine.weights-replaced", "An engine's weights were replaced through its API while it used the pool."
+)
 
 
 class ReplacedRun(Record):
@@ -81,8 +85,8 @@ class ReplacedWeights:
         """Returns whether the unit has replaced weights and exchanges no blocks with the pool."""
         return unit in self.runs and not self._is_attached_to_pool(unit)
 
-    def problems(self) -> list[str]:
-        """Returns a status line for each running engine whose weights were replaced while it used the pool."""
+    def problems(self) -> list[Problem]:
+        """Returns a problem for each running engine whose weights were replaced while it used the pool."""
         return [self._describe_problem(unit, run) for unit, run in self._list_affected_runs()]
 
     def _list_affected_runs(self) -> list[tuple[str, ReplacedRun]]:
@@ -92,8 +96,8 @@ class ReplacedWeights:
             (unit, run) for unit, run in with_pool if (view := self._node.view(unit)) and view.pid is not None
         ]
 
-    def _describe_problem(self, unit: str, run: ReplacedRun) -> str:
-        """Returns the run's status line: how far it is isolated from the pool, and what the operator should do."""
+    def _describe_problem(self, unit: str, run: ReplacedRun) -> Problem:
+        """Returns the run's problem: how far it is isolated from the pool, and what the operator should do."""
         why = self._why_not_detach(unit) or self._errors.get(unit, "that is under way")
         if self._is_attached_to_pool(unit):
             state = f"Its L3 is not detached ({why})"
@@ -103,10 +107,11 @@ class ReplacedWeights:
             )
         else:
             state = "It runs without L3"
-        return (
-            f"{unit}: its weights were replaced through its API, but its keys in the pool name the old ones. {state}."
-            f" Write the new weights as its model and run kvtierctl apply; kvtierctl restart {unit_name(unit)} loads"
-            " the model of the settings again"
+        return WEIGHTS_REPLACED(
+            f"{unit}: its weights were replaced through its API, but its keys in the pool name the old ones. {state}",
+            hint=f"write the new weights as its model and run kvtierctl apply; kvtierctl restart {unit_name(unit)}"
+            " loads the model of the settings again",
+            unit=unit,
         )
 
     def _why_not_detach(self, unit: str) -> str | None:

@@ -6,6 +6,8 @@ import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
+from kvtierd.base.held_since import HeldSince
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job, suppress_and_log
 from kvtierd.base.wording import unit_name
 from kvtierd.cluster.peers.facts import Incident
@@ -18,6 +20,13 @@ from kvtierd.pool.link import PoolLink
 
 CONFIRMATION_WAIT_SECONDS = 5.0  # beyond one scrape, until an unconfirmed report is a problem
 MASTER_POLL_SECONDS = 2.0  # between two requests for the master's events, and the deadline of each
+LOAD_UNCONFIRMED = ProblemKind(
+    "engine.load-unconfirmed", "An engine's log tells of a failed load that nothing confirms."
+)
+_FINDING = (
+    "its log tells of a failed load that nothing confirms;"
+    " a client may have written that line, so kvtierd does nothing"
+)
 
 
 class UnconfirmedLoad(Record):
@@ -58,10 +67,10 @@ class UnconfirmedLoads:
         self._is_pool_empty = is_pool_empty
         self._describe_remedy = describe_remedy
         self._reported_seconds = dict.fromkeys(stored, -math.inf)
-        self._purgeable_since: dict[UnconfirmedLoad, float] = {}
+        self._purgeable_since: HeldSince[UnconfirmedLoad] = HeldSince()
         self._masters_purge_seconds = -math.inf
         self._next_poll_seconds = 0.0
-        self._problems: list[tuple[str, str]] = []  # unit and text
+        self._problems: list[tuple[str, str]] = []  # unit and hint
         self.job = Job("ask the master for its last purge")
 
     @property
@@ -69,8 +78,10 @@ class UnconfirmedLoads:
         """The reports that may have left wrong blocks."""
         return tuple(self._reported_seconds)
 
-    def problems(self) -> list[str]:
-        return [f"{unit}: {text}" for unit, text in self._problems]
+    def problems(self) -> list[Problem]:
+        return [
+            LOAD_UNCONFIRMED(f"{unit}: {_FINDING}", hint=hint, unit=unit) for unit, hint in self._problems
+        ]
 
     def update(
         self,
@@ -153,7 +164,7 @@ class UnconfirmedLoads:
         problems = {
             (
                 load.unit,
-                self._describe_problem(load.unit, assume_ignored_load(load.plugin, load.weights, runs)),
+                self._advise(load.unit, assume_ignored_load(load.plugin, load.weights, runs)),
             )
             for load, reported_seconds in self._reported_seconds.items()
             if reported_seconds <= due_seconds
@@ -162,23 +173,20 @@ class UnconfirmedLoads:
             if reports.first_seconds <= due_seconds:
                 run = ignoring_runs.get((unit, reports.instance))
                 incident = assume_ignored_load(run.plugin, run.weights, runs) if run else None
-                problems.add((unit, self._describe_problem(unit, incident)))
-        known_units = {unit for unit, _text in self._problems}
+                problems.add((unit, self._advise(unit, incident)))
+        known_units = {unit for unit, _hint in self._problems}
         self._problems = sorted(problems)
-        for unit, text in self._problems:
+        for unit, hint in self._problems:
             if unit not in known_units:
-                self._node.events.add("warning", "engine.load-unconfirmed", text, unit=unit)
+                self._node.events.add("warning", LOAD_UNCONFIRMED.code, f"{_FINDING}; {hint}", unit=unit)
 
-    def _describe_problem(self, unit: str, incident: Incident | None) -> str:
-        """Returns the problem's text for an unconfirmed failed load, with the remedy.
+    def _advise(self, unit: str, incident: Incident | None) -> str:
+        """Returns the hint for an unconfirmed failed load.
 
         ``incident`` is what a real failure would have opened; ``None`` if the engine does not ignore failed loads.
         """
         name = unit_name(unit)
-        text = (
-            "its log tells of a failed load that nothing confirms; a client may have written that line, so kvtierd"
-            f" does nothing. Read kvtierctl logs {name}"
-        )
+        text = f"read kvtierctl logs {name}"
         if incident is None:
             return f"{text}. If loads keep failing: kvtierctl restart {name}"
         return f"{text}. If the load did fail, answers may be wrong: {self._describe_remedy(incident)}"

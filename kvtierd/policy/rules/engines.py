@@ -7,7 +7,6 @@ that may keep wrong blocks is restarted. ``pool.copies`` decides by share whethe
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterator
 
 from kvtierd.base.events import Severity
@@ -234,7 +233,7 @@ def evaluate_failed_loads(
             )
         else:
             how = "advise" if _only_gets_advice(engine, policy) else policy.failed_loads
-            finding = _finding_with_proposal(
+            yield _finding_with_proposal(
                 rule,
                 engine,
                 _choose_remedy(engine, how, f"its KV loads fail; {FAILED_LOADS_ADVICE}"),
@@ -245,7 +244,6 @@ def evaluate_failed_loads(
                 expected="no more failed loads; without L3 it computes what it would have loaded",
                 verified_by="its count of failed loads stands still",
             )
-            yield dataclasses.replace(finding, has_own_problem=True)
 
 
 def evaluate_failed_loads_everywhere(
@@ -288,7 +286,6 @@ def evaluate_failed_loads_everywhere(
                 expected="loads succeed again, from an empty pool",
                 verified_by="no failed loads in the next window",
             ),
-            has_own_problem=True,
         )
     else:
         advice = Advise(f"all engines' KV loads fail; {FAILED_LOADS_ADVICE}")
@@ -298,7 +295,6 @@ def evaluate_failed_loads_everywhere(
             FindingState.HOLDS,
             text,
             Proposal(rule, POOL, advice, text, severity="error", numbers={"engines": engine_count}),
-            has_own_problem=True,
         )
 
 

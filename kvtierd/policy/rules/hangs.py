@@ -38,4 +38,4 @@ def evaluate_engine_hung(
                 expected="it serves requests again",
                 verified_by="its new run generates a token",
             )
-            yield Finding(rule, engine.unit, FindingState.HOLDS, text, proposal, has_own_problem=True)
+            yield Finding(rule, engine.unit, FindingState.HOLDS, text, proposal)

@@ -76,5 +76,4 @@ def _propose_unless_waiting(proposal: Proposal, waiting: str) -> Finding:
         proposal.reason,
         due,
         waiting=waiting,
-        has_own_problem=True,
     )

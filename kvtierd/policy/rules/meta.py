@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kvtierd.base.problems import ProblemKind
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.units import META_ID
 from kvtierd.policy.action_history import ActionHistory
@@ -20,6 +21,7 @@ from kvtierd.settings.policy import PolicySettings
 
 ROOM_SHARE = 0.8  # of evict_low: below it there is room, and no reason for an allocation to fail
 DEFAULT_LOW_PERCENT = 80
+ALLOC_FAILING = ProblemKind("tier.alloc-failing", "The MetaService refuses saves although the pool has room.")
 
 
 def evaluate_meta_hung(
@@ -57,7 +59,6 @@ def evaluate_meta_hung(
                 expected="clients come back within seconds; the pool may be purged first",
                 verified_by="it answers, its instance is another one, and the segments are back",
             ),
-            has_own_problem=True,
         )
 
 
@@ -108,7 +109,6 @@ def evaluate_alloc_failing(
                 severity="error",
                 numbers=numbers,
             ),
-            has_own_problem=True,
         )
         return
     use = fraction_of(pool.used_bytes, pool.capacity_bytes)
@@ -141,4 +141,5 @@ def evaluate_alloc_failing(
             expected="allocations succeed again",
             verified_by="failed allocations in the next window",
         ),
+        problem_kind=ALLOC_FAILING,
     )

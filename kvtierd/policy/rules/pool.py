@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from kvtierd.base.events import Severity
+from kvtierd.base.problems import ProblemKind
 from kvtierd.observe.snapshot import HostSnapshot, PoolSnapshot, Snapshot
 from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.finding import Finding, FindingState
@@ -48,6 +49,7 @@ IDLE_TURNOVERS = 0.05  # per hour; less counts as no eviction
 IDLE_USE_AFTER = 0.6  # maximum usage of the pool after a holder is removed
 HOST_SHORT_CLEAR_FACTOR = 1.25  # of the reserve
 UNFILLED_POOL_REASON = "the traffic has yet to fill a larger pool"
+HOST_SHORT = ProblemKind("tier.host-short", "A host of the pool has less memory available than its reserve.")
 
 Numbers = dict[str, float | int | str]
 
@@ -330,6 +332,7 @@ def evaluate_host_short(
                 text,
                 key=host.node,
                 severity="error",
+                problem_kind=HOST_SHORT,
                 urgent=True,
                 numbers={"available_bytes": int(available), "headroom_bytes": host.headroom_bytes},
                 expected="the host has its reserve again",
@@ -426,6 +429,7 @@ def _finding_with_proposal(
     urgent: bool = False,
     expected: str = "",
     verified_by: str = "",
+    problem_kind: ProblemKind | None = None,
 ) -> Finding:
     """Returns a finding about the pool, in the state ``HOLDS``, that proposes the action.
 
@@ -445,4 +449,4 @@ def _finding_with_proposal(
         verified_by=verified_by,
         direction=direction_of(action),
     )
-    return Finding(rule, POOL, FindingState.HOLDS, text, proposal, key=key)
+    return Finding(rule, POOL, FindingState.HOLDS, text, proposal, key=key, problem_kind=problem_kind)

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple
 
 from kvtierd.base.clock import monotonic_seconds
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.wording import join_names, unit_name
 from kvtierd.memcache.rest_replies import PROVIDER
 from kvtierd.node.state import Node
@@ -18,9 +19,14 @@ from kvtierd.pool.copies.held_memory import HeldMemory
 from kvtierd.pool.copies.window import CopyCounts, CopyWindow
 from kvtierd.pool.endpoint_status import EndpointClient
 from kvtierd.pool.link import PoolLink
+from kvtierd.units.views import UnitView
 
 SAMPLE_SECONDS = 1.0
 CHECK_LINKS = "kvtierctl doctor --only network checks the cards' links"
+COPIES_FAIL = ProblemKind("tier.copies-fail", "Saves to or loads from the pool keep failing.")
+MEMORY_HELD = ProblemKind(
+    "tier.memory-held", "Failed layer-wise saves hold the pool's memory for some minutes."
+)
 
 
 class _Copies(NamedTuple):
@@ -74,22 +80,21 @@ class CopyMonitor:
             failed_keys = sum(row.failed_writes for row in self._failing_savers() if row.layerwise)
             self._held.record(failed_keys, self._pool.status.meta_instance, now)
         if self.is_failing and not was_failing:
-            self._node.events.add("error", "tier.copies-fail", self._describe_failing_copies())
+            self._node.events.add("error", COPIES_FAIL.code, self._failing_copies_problem().text)
 
-    def problems(self) -> list[str]:
+    def problems(self) -> list[Problem]:
         """Returns a problem for failing copies, or else for the memory that they still hold."""
         if self.is_failing:
-            return [self._describe_failing_copies()]
+            return [self._failing_copies_problem()]
         status = self._pool.status
         if status is None or not self._held.is_held(status.meta_instance, monotonic_seconds()):
             return []
         membership = self._node.membership
         place = f" on {membership.master}" if membership.is_clustered else ""
-        problem = (
-            "failed layer-wise saves hold the pool's memory for up to five minutes, so it may keep few blocks;"
-            f" kvtierctl restart meta{place} frees that memory at once"
+        message = (
+            "failed layer-wise saves hold the pool's memory for up to five minutes, so it may keep few blocks"
         )
-        return [problem]
+        return [MEMORY_HELD(message, hint=f"kvtierctl restart meta{place} frees that memory at once")]
 
     def _failing_savers(self) -> list[EndpointClient]:
         pids = {copies.source for copies in self._failing if copies.kind == "saves"}
@@ -120,27 +125,14 @@ class CopyMonitor:
         status = self._pool.status
         return [row for row in status.clients if row.connected] if status is not None else []
 
-    def _describe_failing_copies(self) -> str:
-        """Returns whose copies fail, and the remedy. The text has no figure, which would change with each sample."""
-        savers = sorted({copies.client for copies in self._failing if copies.kind == "saves"})
-        loaders = sorted({copies.client for copies in self._failing if copies.kind == "loads"})
-        if savers == loaders:
-            subject = f"the saves and loads of {join_names(savers)}"
-        else:
-            kinds = (("saves", savers), ("loads", loaders))
-            subject = " and ".join(f"the {kind} of {join_names(names)}" for kind, names in kinds if names)
-        provider = self._find_suspect_provider()
-        if provider is None:
-            remedy = self._advise_restarts(sorted({*savers, *loaders}))
-            return (
-                f"copies with the pool keep failing: {subject}; {CHECK_LINKS};"
-                f" once those are up, restart the unit whose link was down, or else {remedy}"
-            )
-        node, unit = provider
-        place = "" if node == self._node.name else f" on {node}"
-        return (
-            f"copies with the memory of {unit}{place} keep failing: {subject}; {CHECK_LINKS};"
-            f" once those are up, run kvtierctl restart {unit_name(unit)}{place}"
+    def _failing_copies_problem(self) -> Problem:
+        node = self._node
+        return _describe_failing_copies(
+            self._failing,
+            self._find_suspect_provider(),
+            node.supervisor.views(),
+            node=node.name,
+            is_clustered=node.membership.is_clustered,
         )
 
     def _find_suspect_provider(self) -> tuple[str, str] | None:
@@ -150,13 +142,44 @@ class CopyMonitor:
         suspects = {owners.get(rank) for rank in ranks if rank is not None}
         return suspects.pop() if len(suspects) == 1 else None
 
-    def _advise_restarts(self, clients: Sequence[str]) -> str:
-        """Returns what to restart. Two ranks whose link has failed stay apart until either is a new process."""
-        node = self._node
-        views = node.supervisor.views()
-        holders = " ".join(unit_name(view.id) for view in views if view.kind == "pool")
-        if holders:
-            elsewhere = ", and likewise on the other hosts until they work"
-            return f"run kvtierctl restart {holders}{elsewhere if node.membership.is_clustered else ''}"
-        engines = [unit_name(view.id) for view in views if view.id in clients]
-        return f"run kvtierctl restart {' '.join(engines)}" if engines else "restart those processes"
+
+def _describe_failing_copies(
+    failing: Sequence[_Copies],
+    suspect: tuple[str, str] | None,
+    views: Sequence[UnitView],
+    *,
+    node: str,
+    is_clustered: bool,
+) -> Problem:
+    """Returns whose copies fail, and the remedy. Pure. ``suspect``: the node and unit of the provider at fault.
+
+    The text has no figure, which would change with each sample.
+    """
+    savers = sorted({copies.client for copies in failing if copies.kind == "saves"})
+    loaders = sorted({copies.client for copies in failing if copies.kind == "loads"})
+    if savers == loaders:
+        cause = f"the saves and loads of {join_names(savers)}"
+    else:
+        kinds = (("saves", savers), ("loads", loaders))
+        cause = " and ".join(f"the {kind} of {join_names(names)}" for kind, names in kinds if names)
+    if suspect is None:
+        restarts = _advise_restarts([*savers, *loaders], views, is_clustered=is_clustered)
+        hint = f"{CHECK_LINKS}; once those are up, restart the unit whose link was down, or else {restarts}"
+        return COPIES_FAIL("copies with the pool keep failing", cause=cause, hint=hint)
+    suspect_node, unit = suspect
+    place = "" if suspect_node == node else f" on {suspect_node}"
+    hint = f"{CHECK_LINKS}; once those are up, run kvtierctl restart {unit_name(unit)}{place}"
+    provider = f"{unit}{place}"
+    return COPIES_FAIL(
+        f"copies with the memory of {provider} keep failing", cause=cause, hint=hint, subject=provider
+    )
+
+
+def _advise_restarts(clients: Sequence[str], views: Sequence[UnitView], *, is_clustered: bool) -> str:
+    """Returns what to restart. Two ranks whose link has failed stay apart until either is a new process."""
+    holders = " ".join(unit_name(view.id) for view in views if view.kind == "pool")
+    if holders:
+        elsewhere = ", and likewise on the other hosts until they work" if is_clustered else ""
+        return f"run kvtierctl restart {holders}{elsewhere}"
+    engines = [unit_name(view.id) for view in views if view.id in clients]
+    return f"run kvtierctl restart {' '.join(engines)}" if engines else "restart those processes"

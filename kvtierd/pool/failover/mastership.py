@@ -548,7 +548,9 @@ class Mastership:
                 tier_state=action.tier_state,
                 tier_progress=controller.view.progress if controller is not None else "",
                 tier_reason=self._why_pool_not_joinable(action.tier_state),
-                endpoint_problems=tuple(map(sanitize_line, self._pool.endpoint_problems())),
+                endpoint_problems=tuple(
+                    sanitize_line(problem.text) for problem in self._pool.endpoint_problems()
+                ),
                 saves_paused=self._pool.saves_paused,
                 served_life=action.served_life,
                 pool_ranks=pool_ranks(controller.pool) if controller is not None else (),

@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.observe.snapshot import DiskSnapshot, Snapshot, SsdSnapshot
 from kvtierd.quantities import format_duration, format_size
+
+SSD_FAILING = ProblemKind("ssd.failing", "An SSD of the pool fails its SMART check.")
+SSD_SILENT = ProblemKind("ssd.silent", "An SSD of the pool no longer answers smartctl.")
+SSD_HOT = ProblemKind("ssd.temperature", "An SSD of the pool is outside its temperature limits.")
+SSD_DROPPED = ProblemKind("ssd.io-errors", "MemCache has stopped using an SSD after I/O errors.")
 
 
 def ssd_tier_figures(snapshot: Snapshot) -> SsdSnapshot:
@@ -14,16 +20,12 @@ def ssd_tier_figures(snapshot: Snapshot) -> SsdSnapshot:
     return pool.ssd
 
 
-def ssd_problems(snapshot: Snapshot) -> list[str]:
+def ssd_problems(snapshot: Snapshot) -> list[Problem]:
     """Describes failed, failing and hot disks, and those that no longer answer smartctl.
 
     Disks that are switched off are reported by the plan instead.
     """
-    problems = [
-        f"the SSD {disk.name} {problem}"
-        for disk in snapshot.disks
-        if (problem := _describe_disk_problem(disk))
-    ]
+    problems = list(filter(None, map(_disk_problem, snapshot.disks)))
     pool = snapshot.pool
     if pool is None or pool.ssd is None:
         return problems
@@ -32,21 +34,26 @@ def ssd_problems(snapshot: Snapshot) -> list[str]:
         remedy = "restart its owner"
         if owner := owners.get(rank):
             remedy = f"run kvtierctl restart {owner.unit} on {owner.node}"
-        problems.append(
-            f"MemCache stopped using {count} SSD(s) of rank {rank} after I/O errors; check dmesg, then {remedy}"
-        )
+        message = f"MemCache stopped using {count} SSD(s) of rank {rank} after I/O errors"
+        problems.append(SSD_DROPPED(message, hint=f"check dmesg, then {remedy}", subject=f"rank {rank}"))
     return problems
 
 
-def _describe_disk_problem(disk: DiskSnapshot) -> str:
-    """Returns the first problem and remedy of a disk that fails, no longer answers smartctl or is hot; else ""."""
+def _disk_problem(disk: DiskSnapshot) -> Problem | None:
+    """Returns the first problem of a disk that fails, no longer answers smartctl or is hot."""
+    name = disk.name
     if disk.healthy is False:
-        return f"fails its SMART check{f' ({disk.complaints})' if disk.complaints else ''}; replace it"
+        complaints = f" ({disk.complaints})" if disk.complaints else ""
+        return SSD_FAILING(
+            f"the SSD {name} fails its SMART check{complaints}", hint="replace it", subject=name
+        )
     if disk.smart_up is False:
-        return f"no longer answers smartctl ({disk.health_problem}); check dmesg and smartctl -x {disk.name}"
+        message = f"the SSD {name} no longer answers smartctl ({disk.health_problem})"
+        return SSD_SILENT(message, hint=f"check dmesg and smartctl -x {name}", subject=name)
     if disk.temperature_ok is False:
-        return "is outside its temperature limits; check the host's fans and airflow"
-    return ""
+        message = f"the SSD {name} is outside its temperature limits"
+        return SSD_HOT(message, hint="check the host's fans and airflow", subject=name)
+    return None
 
 
 def disk_summary(disk: DiskSnapshot) -> str:

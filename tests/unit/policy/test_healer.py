@@ -168,18 +168,20 @@ async def test_an_unconfirmed_load_is_only_a_problem_which_outlasts_the_daemon_i
     lab.start_daemon()
     await lab.rounds()
     (problem,) = lab.healer.problems()
-    assert f"kvtierctl stop {A}, then kvtierctl stop {B}, then kvtierctl purge --yes" in problem
+    assert f"kvtierctl stop {A}, then kvtierctl stop {B}, then kvtierctl purge --yes" in problem.text
 
 
 async def test_an_unconfirmed_load_outlasts_its_run_until_a_purge_without_engines(lab):
     await lab.report_unconfirmed()
     lab.restart_both()
     await lab.purge()  # too early: the new runs may have loaded the blocks
-    assert f"kvtierctl stop {A}, then kvtierctl stop {B}, then kvtierctl purge" in lab.healer.problems()[0]
+    assert (
+        f"kvtierctl stop {A}, then kvtierctl stop {B}, then kvtierctl purge" in lab.healer.problems()[0].text
+    )
     lab.stop(A, B)
     lab.start_daemon()
     await lab.rounds()
-    assert "may be wrong: kvtierctl purge --yes, then kvtierctl start" in lab.healer.problems()[0]
+    assert "may be wrong: kvtierctl purge --yes, then kvtierctl start" in lab.healer.problems()[0].text
     assert (lab.decide(), lab.status["quarantined"]) == ((), False)
     await lab.purge()
     assert lab.healer.problems() == []
@@ -244,7 +246,8 @@ async def test_a_follower_ends_an_unconfirmed_load_after_the_masters_purge(lab, 
     lab.stop(A, B, HOLDER)
     await purge_on_master()
     assert (
-        "kvtierctl stop engine-c on m, then kvtierctl purge --yes on the master" in lab.healer.problems()[0]
+        "kvtierctl stop engine-c on m, then kvtierctl purge --yes on the master"
+        in lab.healer.problems()[0].text
     )
     master.facts = NodeFacts("m", members_run=True)
     await lab.rounds()
@@ -282,8 +285,9 @@ async def test_a_limit_leaves_the_problem_and_its_commands_to_the_next_daemon(la
     await lab.rounds()
     assert lab.decide() == ()
     (problem,) = lab.healer.problems()
-    assert why in problem
-    assert "kvtierctl restart --now engine-a, then " in problem
+    assert problem.code == "tier.wrong-blocks"
+    assert why in problem.text
+    assert "kvtierctl restart --now engine-a, then " in problem.text
     lab.restart_both()
     await lab.purge()
     assert lab.healer.problems() == []
@@ -301,7 +305,9 @@ async def test_without_a_quarantine_only_stopping_all_engines_heals(lab, policy)
     assert lab.decide() == ()
     lab.restart_both()
     await lab.purge()
-    assert "stop engine-a, then kvtierctl stop engine-b, then kvtierctl purge" in lab.healer.problems()[0]
+    assert (
+        "stop engine-a, then kvtierctl stop engine-b, then kvtierctl purge" in lab.healer.problems()[0].text
+    )
     for unit in (A, B):
         lab.node.supervisor.show(unit, "stopped", pid=None)
     await lab.purge()
@@ -317,7 +323,7 @@ async def test_no_purge_counts_during_a_recovery_or_while_a_silent_node_has_clie
     lab.pool.controller.view = serving
     lab.pool.status = EndpointStatus(peers=[{"name": "b", "links": 2}])
     await lab.purge()
-    assert "start kvtierd on b" in lab.healer.problems()[0]
+    assert "start kvtierd on b" in lab.healer.problems()[0].text
     lab.pool.status = EndpointStatus(peers=[{"name": "b", "links": 0}])
     await lab.purge()
     assert lab.healer.problems() == []
@@ -356,7 +362,7 @@ async def test_an_engine_with_replaced_weights_is_never_restarted_and_holds_the_
     lab.node.supervisor.show(B, run="2")
     await lab.purge()
     assert lab.status["quarantined"]
-    assert "without l3_switch" in lab.healer.problems()[0]
+    assert "without l3_switch" in lab.healer.problems()[0].text
 
     lab.node.detached.set_detached(A, "1")
     await lab.purge()
@@ -405,7 +411,7 @@ async def test_a_late_save_makes_every_engine_a_suspect_once(lab, guarded):
     await restart_daemon_and_read_reports(lab)
     assert {incident.plugin for incident in lab.healer.incidents.open} == {"one", "two", "of-a-peer"}
     (problem,) = lab.healer.problems()
-    assert f"restart --now {A}, then kvtierctl restart --now {B}, then kvtierctl purge" in problem
+    assert f"restart --now {A}, then kvtierctl restart --now {B}, then kvtierctl purge" in problem.text
     await lab.purge()  # too early
     lab.restart_both()
     await lab.rounds()

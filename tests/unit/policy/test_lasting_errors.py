@@ -22,7 +22,7 @@ def problems_in_each_step(decider, scene, seconds, *, after=0, around=None):
     steps = []
     for elapsed in range(after, after + seconds + 1, 10):
         play(decider, at(NOW + elapsed, scene), 0, around=around)
-        steps.append(decider.problems())
+        steps.append([(problem.code, problem.text) for problem in decider.problems()])
     return steps
 
 
@@ -32,14 +32,15 @@ def problems_in_each_step(decider, scene, seconds, *, after=0, around=None):
 def test_an_error_is_a_problem_from_its_hold_time_until_it_ends_whatever_the_rule_does(settings, around):
     decider = Decider(policy(alloc_hold=20.0, **settings))
     steps = problems_in_each_step(decider, REFUSES_WITH_ROOM, 50, around=around)
-    assert steps == [[]] * 2 + [[Mentions("allocations failed", "restart kvtier-meta", "kvtierctl why")]] * 4
+    text = Mentions("allocations failed", "restart kvtier-meta", "kvtierctl why")
+    assert steps == [[]] * 2 + [[("tier.alloc-failing", text)]] * 4
     assert problems_in_each_step(decider, snapshot(), 0, after=60) == [[]]
     assert problems_in_each_step(decider, REFUSES_WITH_ROOM, 0, after=70) == [[]]
 
 
 def test_advice_stays_a_problem_after_it_was_given_and_hovering_keeps_the_time():
     decider = Decider(policy(short_hold=20.0))
-    short = [Mentions("a has 15 GiB available", "host_free")]
+    short = [("tier.host-short", Mentions("a has 15 GiB available", "host_free"))]
     assert problems_in_each_step(decider, host_with(15 * GIB), 40) == [[], [], short, short, short]
     assert problems_in_each_step(decider, host_with(16 * GIB), 0, after=50) == [[]]
     assert problems_in_each_step(decider, host_with(15 * GIB), 0, after=60) == [short]

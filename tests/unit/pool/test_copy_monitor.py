@@ -44,7 +44,7 @@ class CopyLab:
             ]
             self.pool.status = EndpointStatus(clients=rows)
             self.copies.run_round(None)
-        return self.copies.problems()
+        return [problem.text for problem in self.copies.problems()]
 
 
 @pytest.fixture
@@ -92,6 +92,7 @@ def test_a_provider_that_leaves_may_have_been_the_cause(lab):
 def test_failed_layerwise_saves_hold_memory_after_the_fault(lab, end):
     assert lab.fail_saves(30, 11, layerwise=True) == [InOrder("keep failing")]
     assert lab.fail_saves(290, None, layerwise=True) == [InOrder("hold", "kvtierctl restart meta frees")]
+    assert lab.copies.problems()[0].code == "tier.memory-held"
     if end == "the leases":
         lab.seconds += 10
     else:

@@ -35,7 +35,7 @@ class HealthLab:
         self.now += after_seconds
         self.answer = {"version": __version__, "gate": {"on": True}} | answer
         await self.pool.refresh()
-        return self.pool.problems([]), self.pool.notes()
+        return [problem.text for problem in self.pool.problems([])], self.pool.notes()
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ async def test_a_gate_that_has_turned_itself_off_is_a_problem_and_makes_a_crash_
     for _ in range(2):
         problems, _notes = await lab.sample(gate={"on": False, "off_reason": "opcode 99"})
     assert problems == [InOrder("opcode 99", "restart endpoint", "reuse_gate = false")]
-    assert event_kinds(lab.node) == ["tier.gate-off"]
+    assert event_kinds(lab.node) == [problem.code for problem in lab.pool.problems([])] == ["tier.gate-off"]
     assert lab.pool.why_crash_purges() == InOrder("opcode 99")
 
 
@@ -90,7 +90,7 @@ async def test_a_follower_shows_what_the_master_publishes(lab):
     received = wire.view_from_wire(wire.view_to_wire("cluster", view, 1, 0.0))
     cache = mock_of(LeaderCache, newest=received, age_seconds=lambda: 0.5)
     join_cluster(lab.node, LeadershipState("follower", 4, "b"), leader_cache=cache)
-    assert await lab.sample() == (["on the master b, it fails"], [SAVES_PAUSED_NOTE])
+    assert await lab.sample() == ([InOrder("on the master b, it fails")], [SAVES_PAUSED_NOTE])
 
 
 @pytest.mark.parametrize(

@@ -2,13 +2,11 @@
 
 import pytest
 
-from kvtierd.daemon.report import partial_stop_problems
 from kvtierd.plan.units import META_ID
 from kvtierd.pool import link
 from kvtierd.pool.controller import PoolController
 from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.state_machine import PoolView
-from tests.support.mentions import Mentions
 from tests.support.mocks import mock_of
 from tests.support.node_lab import make_node, make_pool
 
@@ -53,20 +51,24 @@ async def test_a_lasting_gap_is_a_problem_and_only_a_local_silence_is_a_hang(
 
     await lab.run(1, error, target)
     (problem,) = lab.pool.problems([])
-    assert error in problem
+    assert problem.code == "tier.unreached"
+    assert error in problem.text
     assert lab.pool.ignored_handshakes_seconds == hung_seconds
 
     await lab.run(100, None, target)
     assert (lab.pool.problems([]), lab.pool.ignored_handshakes_seconds) == ([], 0)
 
 
-def test_a_meta_service_that_the_operator_has_stopped_is_one_problem(tmp_path):
+@pytest.mark.parametrize(
+    ("state", "code"), [("down", "tier.down"), ("meta_up", "tier.not-ready"), ("pool_ready", "tier.closed")]
+)
+def test_a_pool_that_takes_no_clients_is_a_problem_unless_the_operator_has_stopped_it(tmp_path, state, code):
     node = make_node(tmp_path, META_ID, "kvtier-engine-a")
-    pool = make_pool(node, mock_of(PoolController, is_busy=False, view=PoolView("down")))
-    assert pool.problems(node.supervisor.views()) == [Mentions("the pool is down")]
-    node.supervisor.show(META_ID, "stopped", pid=None)
-    views = node.supervisor.views()
-    assert [*partial_stop_problems(views), *pool.problems(views)] == [Mentions(f"kvtierctl start {META_ID}")]
+    pool = make_pool(node, mock_of(PoolController, is_busy=False, view=PoolView(state)))
+    assert [problem.code for problem in pool.problems(node.supervisor.views())] == [code]
+    for unit in (META_ID, "kvtier-engine-a"):
+        node.supervisor.show(unit, "stopped", pid=None)
+        assert pool.problems(node.supervisor.views()) == []
 
 
 async def test_a_new_meta_service_does_not_inherit_the_hang(lab):

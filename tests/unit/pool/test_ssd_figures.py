@@ -156,5 +156,5 @@ async def test_what_follows_from_the_readings_of_a_disk(
     names = ("healthy", "temperature_ok", "smart_up", "wear_ratio")
     wear = None if smart_up is None else 0.09
     assert [values.get(f"kvtierd_ssd_{name}") for name in names] == [healthy, temperature_ok, smart_up, wear]
-    assert [problem in text for text in ssd_problems(snapshot)] == ([True] if problem else [])
+    assert [problem in found.text for found in ssd_problems(snapshot)] == ([True] if problem else [])
     assert ("read-only" in l4(snapshot).disks[0].summary) == (FAILING in readings)

@@ -24,7 +24,7 @@ def test_a_segment_that_stays_is_a_problem_and_costs_one_budgeted_restart(segmen
         segments.update([1], now_seconds)
     (restart,) = queue.requests
     assert (restart.unit, restart.state, restart.budgeted) == (META_ID, "waiting", True)
-    assert "lost rank 1" in segments.problems()[0]
+    assert "lost rank 1" in segments.problems()[0].text
 
     segments.update([], STUCK_SECONDS + 2)
     assert (queue.pending(), segments.problems()) == ([], [])
