@@ -4,17 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
-_STATE_FIELD = 0  # counted from the end of the command, which may hold spaces and parentheses
-_THREADS_FIELD = 17
+from kvtierd.base.processes import parse_stat
 
 
 def is_zombie(stat: str | None) -> bool:
     """Returns whether this content of ``/proc/PID/stat`` shows a process that has ended with all its threads."""
-    fields = (stat or "").rpartition(")")[2].split()
-    if len(fields) <= _THREADS_FIELD:
+    try:
+        return parse_stat((stat or "").encode()).all_threads_ended
+    except (ValueError, IndexError):
         return False
-    # The state is the first thread's. Sockets and devices stay open until the last thread has ended.
-    return fields[_STATE_FIELD] in "ZXx" and fields[_THREADS_FIELD] in {"0", "1"}
 
 
 def is_running(pid: int) -> bool:

@@ -11,43 +11,21 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections import namedtuple
 
 from kvtierd.base.clock import kernel_boot_id
+from kvtierd.base.processes import Stat as Stat  # noqa: PLC0414
+from kvtierd.base.processes import ancestors as ancestors  # noqa: PLC0414
+from kvtierd.base.processes import parse_stat as parse_stat  # noqa: PLC0414
+from kvtierd.base.processes import read_stat as read_stat  # noqa: PLC0414
 from kvtierd.base.system_calls import system_call
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
-ProcessTable = dict[int, "Stat"]
+ProcessTable = dict[int, Stat]
 # The initial PID namespace, which has this number on every kernel.
 HOST_PID_NAMESPACE = "pid:[4026531836]"
-
-
-class Stat(
-    namedtuple("Stat", "pid comm state ppid session start_ticks cpu_ticks memory_pages", defaults=(0, 0))
-):
-    """One process at one moment. ``state`` is the kernel's letter (``R S D T Z X`` ...).
-
-    ``cpu_ticks`` is processor time, with that of children that have ended; ``memory_pages`` is resident memory.
-    """
-
-    __slots__ = ()
-
-    pid: int
-    comm: str
-    state: str
-    ppid: int
-    session: int
-    start_ticks: int
-    cpu_ticks: int
-    memory_pages: int
-
-    @property
-    def ended(self) -> bool:
-        """Whether the process is a zombie, which only waits to be reaped by its parent."""
-        return self.state in "ZXx"
 
 
 def boot_id() -> str:
@@ -62,55 +40,12 @@ def boot_id() -> str:
     return boot if first is None else f"{boot}:{first.start_ticks}"
 
 
-def parse_stat(text: bytes) -> Stat:
-    """Parses the content of ``/proc/PID/stat``. The command may itself contain spaces and parentheses."""
-    opening = text.index(b"(")
-    closing = text.rindex(b")")
-    # ``fields[n]`` is field n + 3 of proc(5). The four CPU times are utime, stime, cutime and cstime.
-    fields = text[closing + 2 :].split()
-    return Stat(
-        pid=int(text[:opening]),
-        comm=text[opening + 1 : closing].decode(errors="replace"),
-        state=fields[0].decode(),
-        ppid=int(fields[1]),
-        session=int(fields[3]),
-        start_ticks=int(fields[19]),
-        cpu_ticks=sum(map(int, fields[11:15])),
-        memory_pages=int(fields[21]),
-    )
-
-
-@system_call
-def read_stat(pid: int) -> Stat | None:
-    """Returns the parsed ``/proc/PID/stat``, or ``None`` if there is no such process."""
-    try:
-        with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:  # noqa: PTH123
-            return parse_stat(file.read())
-    except (OSError, ValueError):  # gone before or while it was read
-        return None
-
-
 def find_process(pid: int, start_ticks: int) -> Stat | None:
     """Returns the live process with this pid and start time; ``None`` if it has ended or the pid was reused."""
     stat = read_stat(pid)
     if stat is None or stat.ended or stat.start_ticks != start_ticks:
         return None
     return stat
-
-
-def ancestors(pid: int) -> list[Stat]:
-    """Returns the process, its parent, and so on up to the first process; empty if there is no such process."""
-    ancestry: list[Stat] = []
-    while pid:
-        stat = read_stat(pid)
-        if stat is not None:
-            ancestry.append(stat)
-            pid = stat.ppid
-        elif ancestry:  # this parent has ended meanwhile, and its child has another one
-            pid = ancestry.pop().pid
-        else:
-            break
-    return ancestry
 
 
 def pid_namespace(pid: int) -> str:

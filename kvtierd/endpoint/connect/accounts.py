@@ -6,17 +6,17 @@ The account is a boundary. The look at the process only prevents accidents, sinc
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import json
 import re
-from collections.abc import Iterator
 from pathlib import Path
+
+from kvtierd.base.processes import SHIM_NAME, SLICE, Stat, ancestors
 
 ACCOUNTS_FILE_NAME = "accounts.json"  # beside the endpoint's control socket
 HOW_TO_ADMIT = "to admit it, add its user to [meta] client_users"
-_OWN_SLICE = "/kvtierd.slice/"
-_OWN_PROGRAM = re.compile(r"(.*/)?(kvtierd|kvtierctl)|kvtierd\.(daemon|cli)")
-_SHIM_NAME = "kvtierd-shim"
-_WORDS_UP_TO_PROGRAM = 4  # as in python -P -m kvtierd.daemon
+_OWN_SCRIPTS = {"kvtierd", "kvtierctl"}
+_OWN_MODULES = {"kvtierd.daemon", "kvtierd.cli"}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -51,10 +51,12 @@ def read_accounts(path: Path) -> PoolAccounts | None:
 def is_clearly_foreign(pid: int, conf_directory: str) -> bool:
     """Returns whether the process is in no service or container of a unit, and descends from no program of kvtierd."""
     try:
-        if _OWN_SLICE in _read_process_file(pid, "cgroup") or _has_mounted(pid, conf_directory):
+        if f"/{SLICE}/" in _read_process_file(pid, "cgroup") or _has_mounted(pid, conf_directory):
             return False
-        return not any(map(_runs_own_program, _lineage(pid)))
-    except OSError:  # an ancestor has just ended, or is hidden
+        lineage = ancestors(pid)
+        is_whole = bool(lineage) and not lineage[-1].ppid  # or an ancestor is hidden
+        return is_whole and not any(map(_runs_own_program, lineage))
+    except OSError:  # one of the processes has just ended
         return False
 
 
@@ -64,18 +66,17 @@ def _has_mounted(pid: int, directory: str) -> bool:
     return any(line.split(" ")[4] == escaped for line in _read_process_file(pid, "mountinfo").splitlines())
 
 
-def _lineage(pid: int) -> Iterator[int]:
-    """Yields the process, its parent, and so on."""
-    while pid:
-        yield pid
-        pid = int(_read_process_file(pid, "stat").rpartition(")")[2].split()[1])
-
-
-def _runs_own_program(pid: int) -> bool:
-    if _read_process_file(pid, "comm").strip() == _SHIM_NAME:
+def _runs_own_program(process: Stat) -> bool:
+    """Returns whether the process is a shim, or a Python that runs kvtierd or kvtierctl as its script or module."""
+    if process.comm == SHIM_NAME:
         return True
-    words = _read_process_file(pid, "cmdline").split("\0")[:_WORDS_UP_TO_PROGRAM]
-    return any(map(_OWN_PROGRAM.fullmatch, words))
+    interpreter, *arguments = _read_process_file(process.pid, "cmdline").split("\0")
+    if "python" not in Path(interpreter).name:
+        return False
+    for option, word in itertools.pairwise(["", *arguments]):
+        if not word.startswith("-"):
+            return word in _OWN_MODULES if option == "-m" else Path(word).name in _OWN_SCRIPTS
+    return False
 
 
 def _read_process_file(pid: int, name: str) -> str:

@@ -33,11 +33,12 @@ from kvtierd.endpoint.config import EndpointConfig
 from kvtierd.endpoint.connect.accounts import (
     ACCOUNTS_FILE_NAME,
     HOW_TO_ADMIT,
+    PoolAccounts,
     is_clearly_foreign,
     read_accounts,
 )
 from kvtierd.endpoint.connect.dial import Dialer, HopRefused, MetaGoneError
-from kvtierd.endpoint.connect.process_lookup import HostPort, find_client, find_socket, is_alive
+from kvtierd.endpoint.connect.process_lookup import HostPort, SocketOwner, find_client, find_socket, is_alive
 from kvtierd.endpoint.connect.watcher import MetaWatcher
 from kvtierd.endpoint.gate.list_status import ListStatusRecorder
 from kvtierd.endpoint.gate.tap import GatePort
@@ -146,36 +147,38 @@ class AdmissionControl:
         remote: HostPort = connection.transport.get_extra_info("peername")[:2]
         local: HostPort = connection.transport.get_extra_info("sockname")[:2]
         client_pids = [c.identity.pid for c in self._state.clients if c.identity.is_process]
+        owner = find_socket(remote, local)  # the ends are swapped, since the client's socket is sought
         # Before the search for its process, which a stranger could keep busy.
-        uid = await self._check_account(remote, local)
-        identity, name = await self._look_up(find_client, remote, local, client_pids)
+        accounts = await self._check_account(owner)
+        identity, name = await self._look_up(find_client, owner, remote[0], client_pids)
         known = self._state.clients.get(identity)
         # A member stays one: without its memory, the others' loads would fail.
         is_member = known is not None and known.joined
-        if identity.is_process and not is_member and await self._is_stranger(identity.pid, uid):
+        if identity.is_process and not is_member and await self._is_stranger(identity.pid, owner, accounts):
             raise NotAdmitted(f"{name} (pid {identity.pid}) is no unit of this node; {HOW_TO_ADMIT}")
         return self._state.clients.get_or_create(identity, name, time.time())
 
-    async def _is_stranger(self, pid: int, uid: int | None) -> bool:
-        accounts = read_accounts(self._accounts_file)
-        if accounts is None or uid in accounts.client_uids:
+    async def _is_stranger(self, pid: int, owner: SocketOwner | None, accounts: PoolAccounts | None) -> bool:
+        if owner is None or accounts is None or owner.uid in accounts.client_uids:
             return False
         return await self._look_up(is_clearly_foreign, pid, accounts.conf_directory)
 
-    async def _check_account(self, remote: HostPort, local: HostPort) -> int | None:
-        """Returns the client's uid; ``None`` if the kernel does not tell. Raises ``NotAdmitted`` for another account."""
-        owner = find_socket(remote, local)
+    async def _check_account(self, owner: SocketOwner | None) -> PoolAccounts | None:
+        """Returns the accounts that admit the socket's owner; ``None`` if they or the owner are unknown.
+
+        Raises ``NotAdmitted`` for another account.
+        """
         deadline = time.monotonic() + UNKNOWN_ACCOUNT_SECONDS
         while owner is not None and (accounts := read_accounts(self._accounts_file)) is not None:
             # A client could send its calls and close, since some kernels then name root as the socket's owner.
             if not owner.inode:
                 raise ClientGone
             if owner.uid in (*accounts.uids, *accounts.client_uids):
-                break
+                return accounts
             if not accounts.is_incomplete or time.monotonic() >= deadline:
                 raise NotAdmitted(f"uid {owner.uid} runs no unit of this node; {HOW_TO_ADMIT}")
             await asyncio.sleep(RETRY_SECONDS)
-        return None if owner is None else owner.uid
+        return None
 
     async def _look_up(self, function: Callable[[*_Arguments], _Result], *arguments: *_Arguments) -> _Result:
         """Calls a function that reads /proc in the worker thread. Raises ``NotAdmitted`` if the endpoint is stopping."""
@@ -507,6 +510,8 @@ async def _peek_handshake(connection: ClientConnection, seconds: float, magic: b
         if len(early) == framing.CLIENT_HANDSHAKE_BYTES:
             return early
         left = deadline - time.monotonic()
+        if connection.ended and not early:
+            raise ClientGone
         if connection.ended or left <= 0:
             raise NotAdmitted(f"{len(early)} bytes of a handshake, then nothing")
         # No await since ``early`` was read, so no arrival is missed. The end of the connection sets the event too.

@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from kvtierd.base.liveness import is_zombie
+from kvtierd.base.processes import read_stat
 from kvtierd.base.sockets import listeners_on
 from kvtierd.endpoint.clients import ProcessIdentity
 
@@ -71,15 +71,8 @@ def find_socket(local: HostPort, remote: HostPort) -> SocketOwner | None:
 
 def identify_process(pid: int) -> ProcessIdentity | None:
     """Returns the pid with its process's start time; ``None`` if there is no such process, or only a zombie."""
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")
-        if is_zombie(stat):
-            return None
-        # The start time is field 22. The name may contain spaces and brackets, so the split begins behind it, at field
-        # 3.
-        return ProcessIdentity(pid, int(stat[stat.rindex(")") + 2 :].split()[19]))
-    except (OSError, ValueError, IndexError):
-        return None
+    stat = read_stat(pid)
+    return None if stat is None or stat.all_threads_ended else ProcessIdentity(pid, stat.start_ticks)
 
 
 def is_alive(identity: ProcessIdentity) -> bool:
@@ -140,21 +133,19 @@ def _list_numeric_entries(folder: str) -> list[int]:
 
 
 def find_client(
-    remote: HostPort, local: HostPort, known_pids: Iterable[int] = ()
+    owner: SocketOwner | None, host: str, known_pids: Iterable[int] = ()
 ) -> tuple[ProcessIdentity, str]:
-    """Returns the process at ``remote`` of a connection accepted at ``local``, and the process's name.
+    """Returns the process that has the socket of ``find_socket``, and the process's name.
 
     ``known_pids`` are only searched first.
 
-    Falls back to the host address, without a port: a client in another namespace keeps its identity when it
+    Falls back to the address ``host``, without a port: a client in another namespace keeps its identity when it
     connects again, at the price that all clients behind one address count as one.
     """
-    # The ends are swapped on purpose: the socket that is sought is the client's.
-    owner = find_socket(remote, local)
     pid = find_socket_owner(owner.inode, known_pids) if owner and owner.inode else None
     identity = identify_process(pid) if pid else None
     if identity is None:
-        return ProcessIdentity(address=remote[0]), ""
+        return ProcessIdentity(address=host), ""
     return identity, process_name(identity.pid)
 
 

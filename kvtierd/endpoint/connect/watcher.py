@@ -22,7 +22,7 @@ from typing import cast
 
 from kvtierd.endpoint.clients import ProcessIdentity
 from kvtierd.endpoint.connect.dial import Dialer, HopError, MetaGoneError, NoRoute
-from kvtierd.endpoint.connect.process_lookup import find_client
+from kvtierd.endpoint.connect.process_lookup import find_client, find_socket
 from kvtierd.endpoint.peers.hop import HopReply, Port
 from kvtierd.endpoint.relay.pump import Receiver
 from kvtierd.endpoint.state.machine import EndpointState
@@ -219,7 +219,8 @@ class MetaWatcher:
         local = transport.get_extra_info("sockname")[:2]
         last_process = self._state.meta.process
         pid = last_process.pid if last_process else self._state.likely_meta_pid
-        identity, _ = await asyncio.to_thread(find_client, remote, local, [pid] if pid else [])
+        owner = find_socket(remote, local)
+        identity, _ = await asyncio.to_thread(find_client, owner, remote[0], [pid] if pid else [])
         return identity if identity.is_process else None
 
 

@@ -21,11 +21,11 @@ def test_finds_the_process_at_the_other_end() -> None:
         server.settimeout(PATIENCE_SECONDS)
         connection, remote = server.accept()
         with connection:
-            found, name = process_lookup.find_client(remote, connection.getsockname())
+            found, name = find_client(remote, connection.getsockname())
             assert found.pid == child.pid
             assert found == process_lookup.identify_process(child.pid)
             assert name.startswith("python")
-            assert process_lookup.find_client(remote, connection.getsockname(), [child.pid])[0] == found
+            assert find_client(remote, connection.getsockname(), [child.pid])[0] == found
             assert process_lookup.is_alive(found)
             assert not process_lookup.is_alive(ProcessIdentity(found.pid, found.start_ticks + 1))
         child.wait(PATIENCE_SECONDS)
@@ -53,12 +53,16 @@ def test_a_client_keeps_its_identity_when_one_of_its_threads_has_the_id_of_an_en
     ):
         thread_id = threads.submit(threading.get_native_id).result()
         known_pids = [thread_id, os.getpid()]
-        found, _ = process_lookup.find_client(client.getsockname(), server.getsockname(), known_pids)
+        found, _ = find_client(client.getsockname(), server.getsockname(), known_pids)
     assert found == process_lookup.identify_process(os.getpid())
 
 
+def find_client(remote, local, known_pids=()):
+    return process_lookup.find_client(process_lookup.find_socket(remote, local), remote[0], known_pids)
+
+
 def test_a_stranger_is_known_by_its_address_alone() -> None:
-    found, name = process_lookup.find_client(("192.0.2.1", 40000), ("127.0.0.1", 5000))
+    found, name = find_client(("192.0.2.1", 40000), ("127.0.0.1", 5000))
     assert found == ProcessIdentity(address="192.0.2.1")
     assert process_lookup.is_alive(found)
     assert name == ""
