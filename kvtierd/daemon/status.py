@@ -255,7 +255,7 @@ def pool_notes(node: Node, pool: PoolLink) -> list[str]:
     ]
 
 
-def disk_problems(observed: Snapshot) -> list[str]:
+def disk_problems(observed: Snapshot) -> list[Problem]:
     return ssd_problems(observed) if observed.has_ssd else []
 
 
