@@ -1,56 +1,54 @@
-"""Writes settings as TOML. Pure."""
+"""Writes settings as TOML, in the layout of the manual's examples. Pure."""
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Iterator, Mapping
-from typing import Any
+from collections.abc import Mapping
+from typing import Any, Final
 
-_SUB_TABLES = frozenset({"args", "env", "kv-transfer", "conf", "local_conf"})
+import tomli_w
+
+MAX_LINE_CHARS: Final = 100
+
+# tomli_w gives each item of a list a line. It escapes the line breaks in texts, so no text can match.
+_LIST_ENTRY: Final = re.compile(r"^\S.*\[\n(?: .*\n)+\]$", re.MULTILINE)
 
 
 def format_settings_toml(settings: Mapping[str, Any]) -> str:
     """Returns the text of a settings file with these tables. Empty tables are left out."""
-    # Only invalid settings have values outside tables.
-    loose = {name: value for name, value in settings.items() if value and not _holds_tables(value)}
-    blocks = [f"{_format_entry(name, value)}\n" for name, value in loose.items()]
-    for name, value in settings.items():
-        if name in loose:
-            continue
-        if isinstance(value, list):
-            for table in value:
-                blocks += _format_table(f"[[{name}]]", name, table)
-        elif value:
-            blocks += _format_table(f"[{name}]", name, value)
-    return "\n".join(blocks)
-
-
-def _holds_tables(value: Any) -> bool:
-    """Returns whether the value is a table or a list of tables."""
-    return all(isinstance(item, Mapping) for item in (value if isinstance(value, list) else [value]))
-
-
-def _format_table(header: str, path: str, table: Mapping[str, Any]) -> Iterator[str]:
-    """Yields the text of the table, and then that of each non-empty sub-table such as ``args`` or ``env``."""
-    below = {key: value for key, value in table.items() if key in _SUB_TABLES and isinstance(value, dict)}
-    yield "".join(
-        f"{line}\n" for line in (header, *(_format_entry(k, v) for k, v in table.items() if k not in below))
+    tables = {name: _without_empty_tables(value) for name, value in settings.items() if value}
+    # Only invalid settings have anything else under this key.
+    has_engines = isinstance(tables.get("engine"), list) and all(
+        isinstance(e, dict) for e in tables["engine"]
     )
-    for key, value in below.items():
-        if value:
-            yield from _format_table(f"[{path}.{key}]", f"{path}.{key}", value)
+    engines = tables.pop("engine") if has_engines else []
+    blocks = [tomli_w.dumps(tables)] if tables else []
+    # One by one, since tomli_w writes a list of short tables inline, and no [[engine]] can be added to that.
+    for engine in engines:
+        block = tomli_w.dumps({"engine": _without_empty_tables(engine)})
+        blocks.append("[[engine]]\n" + block.removeprefix("[engine]\n"))
+    text = _LIST_ENTRY.sub(lambda entry: _on_one_line_if_short(entry[0]), "\n".join(blocks))
+    # Imported texts may be another user's, and must not hide anything from the reader.
+    return "".join(c if c.isprintable() or c == "\n" else f"\\U{ord(c):08x}" for c in text)
 
 
-def _format_entry(key: str, value: Any) -> str:
-    return f"{key if re.fullmatch(r'[A-Za-z0-9_-]+', key) else _format_value(key)} = {_format_value(value)}"
+def format_toml_value(value: object) -> str:
+    """Returns a value as TOML on one line."""
+    # Within two lists, a table too is written inline.
+    entry = _on_one_line(tomli_w.dumps({"value": [[value]]}))
+    return entry.removeprefix("value = [[").removesuffix("]]\n")
 
 
-def _format_value(value: Any) -> str:
-    if isinstance(value, Mapping):
-        return f"{{ {', '.join(_format_entry(key, item) for key, item in value.items())} }}"
-    if isinstance(value, list | tuple):
-        return f"[{', '.join(map(_format_value, value))}]"
-    # JSON's texts, numbers and truth values are TOML's too.
-    text = json.dumps(value, ensure_ascii=False)
-    return "".join(c if c.isprintable() else f"\\U{ord(c):08x}" for c in text)
+def _without_empty_tables(value: Any) -> Any:
+    return {key: inner for key, inner in value.items() if inner != {}} if isinstance(value, dict) else value
+
+
+def _on_one_line_if_short(entry: str) -> str:
+    line = _on_one_line(entry)
+    return line if len(line) <= MAX_LINE_CHARS else entry
+
+
+def _on_one_line(entry: str) -> str:
+    entry = re.sub(r"\[\n *", "[", entry)
+    entry = re.sub(r",\n *\]", "]", entry)
+    return re.sub(r",\n *", ", ", entry)
