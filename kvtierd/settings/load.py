@@ -22,12 +22,10 @@ from kvtierd.base.secrets.files import MASK
 from kvtierd.base.secrets.harmless import is_plain_name
 from kvtierd.base.text_files import TextFileError, read_text
 from kvtierd.errors import SettingsError
-from kvtierd.settings.draft import SettingsDraft, SyntaxFault
 from kvtierd.settings.locate import Path as KeyPath
 from kvtierd.settings.locate import key_lines, line_of
 from kvtierd.settings.model import Settings
 from kvtierd.settings.quoting import mask_quoted_input, mask_quoted_names, mask_rejected, quote_line
-from kvtierd.settings.rewrite import Rewrite, without_paste_marks
 from kvtierd.settings.schema import field_at, model_of, type_at
 from kvtierd.settings.sources import (
     MAX_FILE_BYTES,
@@ -36,6 +34,17 @@ from kvtierd.settings.sources import (
     has_overrides,
     main_file_of,
 )
+from kvtierd.settings.syntax import (
+    SyntaxFault,
+    name_removed_characters,
+    parse_toml,
+    with_ascii_syntax,
+    with_right_brackets,
+    without_paste_marks,
+)
+from kvtierd.settings.toml_text import format_toml_value
+
+MAX_SHOWN_CORRECTIONS = 100
 
 _SECTIONS = frozenset(Settings.model_fields)
 _FILE_CODES = {"missing": "missing-file", "too-large": "too-large", "encoding": "not-utf8"}
@@ -44,7 +53,8 @@ _SYNTAX_HINTS = {
     "overwrite": "this key is set above as well: keep one of the two",
     "twice": "this table begins above as well: move its keys there",
     "Unclosed array": "a comma or the closing ] of a list is missing, on this line or above it",
-    "": "the file must be TOML: one key = value per line, text in quotes, tables in [brackets]",
+    "": 'each line is a [table] or one key = value; text and sizes need quotes, as in dram = "64GiB",'
+    " a list is written as [0, 1], and a flag as true or false",
 }
 
 
@@ -152,59 +162,36 @@ def _load_and_validate(
     may be ``None`` without a problem. Corrections serve the hints only: settings that needed one are never returned.
     """
     environment = os.environ if environment is None else environment
-    drafts: dict[str, SettingsDraft] = {}
+    texts: dict[str, str] = {}
     problems: list[SettingsProblem] = []
     for path in (file, *later_files):
-        draft, file_problems = _read_draft(path, contents[path] if contents else None)
+        text, file_problems = _read_toml_text(path, contents[path] if contents else None)
         problems += file_problems
-        if draft is not None:
-            drafts[str(path)] = draft
+        if text is not None:
+            texts[str(path)] = text
         elif path == file:
             break
     unknown = _unknown_variable_problems(environment)
-    if unknown or len(drafts) < len({file, *later_files}):
+    if unknown or len(texts) < len({file, *later_files}):
         return None, (*problems, *unknown)
 
-    settings, invalid = _validate_drafts(drafts, environment, partial=partial)
-    # A line that is still wrong after its correction gets the advice for its value instead.
-    wrong_lines = {(p.file, p.line) for p in invalid if _is_single_value_problem(p)}
-    problems = [p for p in problems if (p.file, p.line) not in wrong_lines]
-    corrected: set[tuple[str, int | None]] = set()
-    for name, line in wrong_lines:
-        if name in drafts and line:
-            was_rewritten = drafts[name].correct_line(line)
-            if was_rewritten:
-                corrected.add((name, line))
-    if corrected:
-        # The drafts have changed. A correction is suggested only if its line now passes.
-        corrected -= {(p.file, p.line) for p in _validate_drafts(drafts, environment, partial=partial)[1]}
-    for problem in invalid:
-        if problem.line and (problem.file, problem.line) in corrected:
-            hint = _rewrite_hint(drafts[problem.file], problem.line)
-            problems.append(dataclasses.replace(problem, hint=hint))
-        else:
-            problems.append(problem)
+    settings, invalid = _validate_texts(texts, environment, partial=partial)
+    problems += invalid
     if problems:
         return None, tuple(dict.fromkeys(problems))
     return settings, ()
 
 
-def _is_single_value_problem(problem: SettingsProblem) -> bool:
-    """Returns whether the problem is one setting's invalid value. A whole table's is reported at its header."""
-    field, _ = field_at(tuple(part for part in (problem.key or "").split(".") if not part.isdigit()))
-    return problem.code == "invalid-value" and field is not None and model_of(field) is None
-
-
-def _validate_drafts(
-    drafts: Mapping[str, SettingsDraft], environment: Mapping[str, str], *, partial: bool
+def _validate_texts(
+    texts: Mapping[str, str], environment: Mapping[str, str], *, partial: bool
 ) -> tuple[Settings | None, list[SettingsProblem]]:
-    """Merges and validates the drafts. Returns the settings (``None`` if the model rejects them) and the problems.
+    """Merges and validates the files' TOML. Returns the settings (``None`` if the model rejects them) and the problems.
 
     With ``partial``, problems that another file could resolve are left out.
     """
     merged = _MergedFiles()
-    for name, draft in drafts.items():
-        merged.add_file(name, draft.text)
+    for name, text in texts.items():
+        merged.add_file(name, text)
     settings = None
     # These come first because _deduplicate_errors keeps only the first error of a key.
     details = list(_paste_mark_errors(merged.values, ()))
@@ -214,7 +201,26 @@ def _validate_drafts(
         for detail in error.errors():
             if not (partial and _depends_on_other_files(detail)):
                 details += _split_error_by_dotted_key(detail)
-    return settings, [_explain_error(detail, merged, environment) for detail in _deduplicate_errors(details)]
+    problems = [
+        _with_paste_mark_hint(_explain_error(detail, merged, environment), detail["input"], texts)
+        for detail in _deduplicate_errors(details)
+    ]
+    return settings, problems
+
+
+def _with_paste_mark_hint(
+    problem: SettingsProblem, rejected: object, texts: Mapping[str, str]
+) -> SettingsProblem:
+    """Returns the problem with the corrected line as its hint, if the rejected text on its line has paste marks."""
+    if problem.code != "invalid-value" or problem.line is None or not isinstance(rejected, str):
+        return problem
+    lines = texts[problem.file].split("\n")
+    written = lines[problem.line - 1]
+    corrected = written.replace(rejected, without_paste_marks(rejected))
+    if corrected == written:
+        return problem
+    lines[problem.line - 1] = corrected
+    return dataclasses.replace(problem, hint=_correction_hint(written, lines, problem.line))
 
 
 def _split_error_by_dotted_key(detail: ErrorDetails) -> Iterator[ErrorDetails]:
@@ -352,10 +358,10 @@ class _MergedFiles:
                 )
 
 
-def _read_draft(file: Path, content: bytes | None) -> tuple[SettingsDraft | None, list[SettingsProblem]]:
-    """Returns the file with its syntax corrected in memory, and a problem for each line that needed it.
+def _read_toml_text(file: Path, content: bytes | None) -> tuple[str | None, list[SettingsProblem]]:
+    """Returns the file's text with its syntax corrected, and a problem for each line that is wrong.
 
-    The draft is ``None`` if the file cannot be read or corrected. ``content``, if given, stands for the file's bytes.
+    The text is ``None`` if the file cannot be read or corrected. ``content``, if given, stands for the file's bytes.
     """
     name = str(file)
     try:
@@ -368,34 +374,51 @@ def _read_draft(file: Path, content: bytes | None) -> tuple[SettingsDraft | None
             message = "the file does not exist"
             hint = "examples are in examples/ and in kvtierd.toml(5)"
         return None, [SettingsProblem(name, error.line, None, code, message, hint)]
-    draft = SettingsDraft(text if "\n" in text else text.replace("\r", "\n"))
-    problems = []
-    for fault in draft.correct_syntax():
-        hint = _rewrite_hint(draft, fault.line)
-        hint = hint or next(advice for word, advice in _SYNTAX_HINTS.items() if word in fault.message)
-        problems.append(
-            SettingsProblem(name, fault.line, None, "syntax", mask_quoted_names(fault.message), hint)
-        )
-    for line, table in draft.correct_headers().items():
-        hint = _rewrite_hint(draft, line)
-        problems.append(SettingsProblem(name, line, table, "invalid-value", "wrong brackets", hint))
-    if problems and isinstance(draft.parse(), SyntaxFault):
-        return None, problems
-    return draft, problems
+    return _correct_syntax(name, text if "\n" in text else text.replace("\r", "\n"))
 
 
-def _rewrite_hint(draft: SettingsDraft, line: int) -> str:
-    """Returns a hint with the reason for a line's correction, and the corrected line if all of it is harmless."""
-    rewrite = draft.rewrites.get(line, Rewrite(None, ""))
-    if rewrite.line is None:
-        return rewrite.reason
-    if not rewrite.line:
+def _correct_syntax(file: str, text: str) -> tuple[str | None, list[SettingsProblem]]:
+    """Returns the corrected text, or ``None`` if that is not TOML either, and the problems up to its first fault."""
+    corrected_text = with_right_brackets(with_ascii_syntax(text))
+    parsed = parse_toml(corrected_text)
+    lines = text.split("\n")
+    corrected_lines = corrected_text.split("\n")
+    # A correction is shown only if the parser has got past it.
+    end = parsed.line if isinstance(parsed, SyntaxFault) else len(lines) + 1
+    changed = [number for number in range(1, end) if lines[number - 1] != corrected_lines[number - 1]]
+    problems = [
+        _explain_correction(file, lines[number - 1], corrected_lines, number)
+        for number in changed[:MAX_SHOWN_CORRECTIONS]
+    ]
+    if not isinstance(parsed, SyntaxFault):
+        return corrected_text, problems
+    characters = name_removed_characters(lines[parsed.line - 1], corrected_lines[parsed.line - 1])
+    advice = next(advice for word, advice in _SYNTAX_HINTS.items() if word in parsed.message)
+    hint = f"{characters}; {advice}" if characters else advice
+    message = mask_quoted_names(parsed.message)
+    return None, [*problems, SettingsProblem(file, parsed.line, None, "syntax", message, hint)]
+
+
+def _explain_correction(file: str, written: str, corrected_lines: list[str], number: int) -> SettingsProblem:
+    """Returns the problem of a line that has wrong brackets, or characters that TOML does not allow there."""
+    hint = _correction_hint(written, corrected_lines, number)
+    if with_ascii_syntax(written) != written:
+        return SettingsProblem(file, number, None, "syntax", "this line is not TOML", hint)
+    table = corrected_lines[number - 1].lstrip("[").partition("]")[0]
+    return SettingsProblem(file, number, table, "invalid-value", "wrong brackets", hint)
+
+
+def _correction_hint(written: str, corrected_lines: list[str], number: int) -> str:
+    """Returns a hint with the characters that a line must lose, and the corrected line if all of it is harmless."""
+    corrected = corrected_lines[number - 1]
+    if not corrected.strip():
         advice = "remove the line"
-    elif quoted := quote_line(draft.text, line):  # problems reach logs and events
-        advice = f"write: {quoted}"
+    elif quoted := quote_line(corrected_lines, number):  # problems reach logs and events
+        advice = f"write: {quoted.strip()}"
     else:
         advice = "the corrected line is not shown because it may hold a secret"
-    return f"{rewrite.reason}; {advice}" if rewrite.reason else advice
+    characters = name_removed_characters(written, corrected)
+    return f"{characters}; {advice}" if characters else advice
 
 
 def _unknown_variable_problems(environment: Mapping[str, str]) -> list[SettingsProblem]:
@@ -514,7 +537,7 @@ def _field_hint(field: FieldInfo | None, path: KeyPath) -> str:
     parts = [field.description] if field.description else []
     if field.examples:
         name = next(part for part in reversed(path) if isinstance(part, str))
-        examples = " or ".join(f"{name} = {_format_toml_value(e)}" for e in field.examples[:2])
+        examples = " or ".join(f"{name} = {format_toml_value(e)}" for e in field.examples[:2])
         parts.append(f"for example: {examples}")
     return "; ".join(parts)
 
@@ -539,19 +562,6 @@ def _did_you_mean_hint(key: str, known: frozenset[str] | set[str]) -> str:
     """Returns "did you mean ...?" with the closest known name, or "" if none is close."""
     near = difflib.get_close_matches(key.replace("-", "_").lower(), sorted(known), n=1, cutoff=0.6)
     return f"did you mean {near[0]!r}?" if near else ""
-
-
-def _format_toml_value(value: object) -> str:
-    """Returns an example's value as inline TOML. Texts are quoted but not escaped."""
-    if isinstance(value, bool):
-        return str(value).lower()
-    if isinstance(value, str):
-        return f'"{value}"'
-    if isinstance(value, dict):
-        return "{ " + ", ".join(f'"{k}" = {_format_toml_value(v)}' for k, v in value.items()) + " }"
-    if isinstance(value, (list, tuple)):
-        return "[" + ", ".join(_format_toml_value(v) for v in value) + "]"
-    return str(value)
 
 
 def _reword_message(detail: ErrorDetails) -> str:

@@ -48,12 +48,11 @@ def hidden_in_tables(tables: Mapping[str, Any]) -> list[str]:
     return hidden
 
 
-def quote_line(text: str, number: int) -> str | None:
+def quote_line(lines: list[str], number: int) -> str | None:
     """Returns the line of this number (from 1) in a settings file, with "..." for the text of its comment.
 
     Returns ``None`` if the line may hold a secret, or cannot be parsed by itself.
     """
-    lines = text.split("\n")
     context = context_after(lines[: number - 1])
     if context is None:
         return None

@@ -8,10 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvtierd.settings import Settings, check_settings
-from kvtierd.settings.draft import SettingsDraft
-from kvtierd.settings.load import check_drop_in
+from kvtierd.settings.load import MAX_SHOWN_CORRECTIONS, check_drop_in
 from kvtierd.settings.runtime_dir import find_runtime_dir
 from kvtierd.settings.schema import model_of
+from kvtierd.settings.syntax import parse_toml, with_ascii_syntax, with_right_brackets
 from tests.support.mentions import Mentions
 
 POOL = '[pool]\ndram = "1GiB"\n'
@@ -34,20 +34,13 @@ def check(tmp_path_factory):
     return run
 
 
-def corrected_line(text, number):
-    draft = SettingsDraft(text)
-    draft.correct_syntax()
-    draft.correct_line(number)
-    return draft.rewrites[number].line
-
-
 def assert_hints_lead_to(check, typed, meant, *, is_all_shown=True):
     loaded, problems = check(typed)
     assert loaded is None
     lines = typed.split("\n")
     for problem in problems:
         if "may hold a secret" in problem.hint and not is_all_shown:
-            lines[problem.line - 1] = corrected_line(typed, problem.line)
+            lines[problem.line - 1] = with_ascii_syntax(lines[problem.line - 1])
             continue
         assert "write: " in problem.hint or problem.hint.endswith("remove the line"), problem
         lines[problem.line - 1] = problem.hint.partition("write: ")[2]
@@ -59,49 +52,32 @@ def assert_hints_lead_to(check, typed, meant, *, is_all_shown=True):
 @pytest.mark.parametrize(
     ("above", "typed", "meant"),
     [
-        (ARGS, "a = True # x = “y”\nb = FALSE\nc = yes", "a = true\nb = false\nc = true"),
-        (ARGS, 'a = { b = False, c = "True, “x”，" }', 'a = { b = false, c = "True, “x”，" }'),
-        (ARGS, "a = {“b”：True， 'c': (1, 2),}", "a = { b = true, c = [1, 2] }"),
-        (ARGS, 'a = "{"b": "c", "d": 1}"', """a = '{"b": "c", "d": 1}'"""),
-        (ARGS, "a = ‘{“b”: 1}’", """a = '{"b": 1}'"""),
-        (ARGS, "a = “你好，世界 #1”", 'a = "你好，世界 #1"'),
-        (ARGS, "a = “it’s”", 'a = "it’s"'),
-        (ARGS, r'a = "\d+"', r"a = '\d+'"),
-        (ARGS, "a = .9\nb = 32K\nc = −1\nd = ０．５", 'a = 0.9\nb = "32K"\nc = -1\nd = 0.5'),
-        (ARGS, "max–len = 1", "max-len = 1"),
-        (ARGS, "--max-len 8 \\\n--eager \\\n--dtype=auto", 'max-len = 8\neager = true\ndtype = "auto"'),
-        (ARGS, "url = http://h:1/a?b=c // note", 'url = "http://h:1/a?b=c"'),
-        (ARGS, 'a = """\n[engine]\nTrue"""\nb = True', 'a = "[engine]\\nTrue"\nb = true'),
-        (ENV, "A = True\nexport B=0,1\nC = x:True", 'A = "True"\nB = "0,1"\nC = "x:True"'),
-        (ENV, "A = 1024\nB = true", 'A = "1024"\nB = "true"'),
-        (ENGINE, "env = { A = 1, B = 2 }", 'env = { A = "1", B = "2" }'),
+        (ARGS, 'a = { b = false， c = "True, “x”，" } # “y”', 'a = { b = false, c = "True, “x”，" }'),
+        (ARGS, "a = “你好，世界\u00a0１ #1”", 'a = "你好，世界\u00a0１ #1"'),
+        (ARGS, "a = “it’s”\nb = ‘say “x”’", """a = "it’s"\nb = 'say “x”'"""),
+        (ARGS, "c = −1\nd = ０．５\nmax–len = 1", "c = -1\nd = 0.5\nmax-len = 1"),
+        (ARGS, 'a = """\n[engine]\n“x”，"""\nb ＝ true', 'a = "[engine]\\n“x”，"\nb = true'),
+        (ENV, "A = “0,1”", 'A = "0,1"'),
         *(
             (ENGINE, f"model = {value}", 'model = "/m"')
             for value in (
-                "“/m”", "”/m”", "„/m“", "‘/m’", '"/m”', '“/m"', "＂/m＂", "「/m」", "`/m`", "/m  # note", '"/m', '/m"',
-                "'/m", "\"/m'", '"/m",', '"/m";', '"/m" ; note', '"“/m”"', '"/m\u200b"', '"\u202a/m"', '"/m\u00a0"',
+                "“/m”", "”/m”", "„/m“", "‘/m’", '"/m”', '“/m"', "＂/m＂", '"“/m”"', '"/m\u200b"', '"\u202a/m"', '"/m\u00a0"',
             )
         ),
         *(
             (ENGINE, f"devices = {value}", "devices = [0, 1]")
-            for value in ("[0，1]", "【0、1】", "0,1", '"0,1"', "(0, 1)", "[0 1]", "[\n\u00a00，\n1\n］")
+            for value in ("[0，1]", "【0、1】", "[\n\u00a00，\n1\n］")
         ),
-        (ENGINE, "devices = 0\nnodes = 'a'", 'devices = [0]\nnodes = ["a"]'),
-        (ENGINE, "nodes = [a, “b”]", 'nodes = ["a", "b"]'),
-        (ENGINE, "version = 0.10", 'version = "0.10"'),
-        (ENGINE, "version = 0.13.0\nhost = 0.0.0.0", 'version = "0.13.0"\nhost = "0.0.0.0"'),
-        (ENGINE, "\ufeffpo\u200brt\u00a0＝\u3000８１１３ ＃ note", "port = 8113"),
-        (ENGINE, "port: 8113\n\u00a0\n// note\n; a = 1\n```", "port = 8113"),
-        (POOL, "hugepages = off\npurge_on_unclean = off", 'hugepages = "off"\npurge_on_unclean = false'),
-        (POOL, "evict_high = 95%\nheadroom = 2 GiB", 'evict_high = 95\nheadroom = "2GiB"'),
-        (POOL + "[meta.conf]\n", "ock.a = 1\nock.b = 'x'", '"ock.a" = "1"\n"ock.b" = "x"'),
+        (ENGINE, 'nodes = ["a", “b”]', 'nodes = ["a", "b"]'),
+        (ENGINE, "\ufeffpo\u200brt\u00a0＝\u3000８１１３ ＃ note\n\u00a0", "port = 8113"),
+        (POOL, 'headroom = "2GiB\u200b"\nhugepages = "“off”"', 'headroom = "2GiB"\nhugepages = "off"'),
         *((POOL, f"{header}\n{NAMED}", f"[[engine]]\n{NAMED}") for header in ("[engine]", "【engine】", "[[engine]")),
-        ("", ARGS.replace("[[engine]]", "[engine]") + "a = True", ARGS + "a = true"),
+        ("", ARGS.replace("[[engine]]", "[engine]") + "a = true", ARGS + "a = true"),
         (POOL, *(f'{h}\n{NAMED}{h}\nname = "b"\nplugin = "x"' for h in ("[engine]", "[[engine]]"))),
         (ENGINE, "[[engine.args]]\na = 1", "[engine.args]\na = 1"),
         ("", '[[pool]]\ndram = "1GiB"', POOL),
         (STATIC, '[cluster.peers]\nname = "a"\naddress = "10.0.0.1"', PEERS),
-        (STATIC, "peers = [\n{ name = a， address = 10.0.0.1 }，\n]", PEERS),
+        (STATIC, "peers = [\n{ name = “a”， address = “10.0.0.1” }，\n]", PEERS),
     ],
     ids=lambda text: text[-24:],
 )  # fmt: skip
@@ -112,7 +88,7 @@ def test_the_suggested_lines_give_what_was_meant(check, above, typed, meant):
 @pytest.mark.parametrize("example", sorted(Path("examples").glob("*.toml")), ids=str)
 def test_an_example_that_went_through_a_chat_window(check, example):
     meant = example.read_text(encoding="utf-8")
-    typed = re.sub(r'"([^"\n]*)"', r"“\1”", meant).replace("= true", "= True").replace(" = ", "\u00a0＝ ")
+    typed = re.sub(r'"([^"\n]*)"', r"“\1”", meant).replace(" = ", "\u00a0＝ ")
     assert_hints_lead_to(check, typed.replace("[[engine]]", "[engine]"), meant)
 
 
@@ -123,7 +99,10 @@ def test_an_example_that_went_through_a_chat_window(check, example):
             f"{ARGS}a = {value}"
             for value in ("0,9", "32,768", "90%", "None", "{ b = null }", "on", "$HOME", "", "{", '"x" "y"', "1 b = 2")
         ),
-        ARGS + "a = 1\na = True",
+        ARGS + "a = 1\na ＝ 2",
+        ARGS + "a = “{“b”: 1}”",
+        ENGINE + "model = “/m",
+        ENGINE + "l3 ＝ True",
         ENGINE + "port = many",
         ENGINE + "user = False",
         ENGINE + "model = <path>",
@@ -144,7 +123,39 @@ def test_an_invisible_character_is_named(check):
     assert check(POOL + "holders\u00a0= 1")[1][0].hint == Mentions("U+00A0")
 
 
-@pytest.mark.parametrize("text", [ARGS + "api-key = “s8675309”", ENV + "HF_TOKEN = 86753098675309"])
+def test_the_lines_above_a_fault_are_corrected_and_none_below(check):
+    problems = check("[pool]\ndram = “1GiB”\nheadroom = 2GiB\nhugepages = “off”")[1]
+    assert [(p.line, p.code) for p in problems] == [(2, "syntax"), (3, "syntax")]
+    assert problems[0].hint.endswith('write: dram = "1GiB"')
+    assert problems[1].hint == Mentions("quotes")
+
+
+def test_a_file_is_refused_though_not_all_its_corrections_are_shown(check):
+    loaded, problems = check(ARGS + "".join(f"a{number} ＝ 1\n" for number in range(150)))
+    assert (loaded, len(problems)) == (None, MAX_SHOWN_CORRECTIONS)
+
+
+@pytest.mark.slow
+@settings(max_examples=2000, deadline=None, derandomize=True)
+@given(
+    st.sampled_from(['"', "'", '"""', "'''"]),
+    st.lists(st.sampled_from([*"\"'“”‘’，\\#\n\u00a0", "\n[engine]\n"]), max_size=8).map("".join),
+)
+def test_no_valid_string_or_comment_is_corrected(quote, content):
+    text = f'a = {quote}{content}{quote} # it\'s “x”\nb = "，"'
+    if isinstance(parse_toml(text), dict) and "engine" not in parse_toml(text):
+        assert with_right_brackets(with_ascii_syntax(text)) == text
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        ARGS + "api-key = “s8675309”",
+        ARGS + "api-key = s8675309",
+        ENV + "HF_TOKEN = 86753098675309",
+        ENGINE + 'port = "s8675309\u200b"',
+    ],
+)
 def test_a_secret_is_not_repeated(check, text):
     (problem,) = check(text)[1]
     assert "8675309" not in str(problem)
