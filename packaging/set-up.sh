@@ -4,6 +4,7 @@
 set -eu
 venv=${1:?}
 named_python=$2
+python=$venv/bin/python
 plugins=("${@:3}")
 
 refuse_another_directory() {
@@ -26,36 +27,32 @@ check_machine() {
 }
 
 make_venv() {
-    [[ -n $python ]] || python=$(packaging/find-python.sh)
     [[ ! -e $venv ]] || echo "$venv is made again, because $problem"
     mkdir -p "$venv"
     touch "$venv/.unfinished"
     rm -rf "${venv:?}"/{.ready,.compiled,.packages-ready,bin,include,lib,lib64,share,pyvenv.cfg}
-    packaging/step.sh "Making $venv with $python" "$python" -I packaging/make-venv.py "$venv"
+    packaging/step.sh "Making $venv with $python" "$python" -I -m venv "$venv"
 }
 
-# A mirror may lack it, or have no build for this machine.
 install_uv() {
     local pip_install=("$venv/bin/python" -m pip install --progress-bar off --disable-pip-version-check)
-    if ! packaging/step.sh "Installing uv" \
-        "${pip_install[@]}" --only-binary :all: --require-hashes -r packaging/uv.txt 2>/dev/null; then
-        echo "  uv cannot be had, so pip installs the libraries, which takes a few minutes"
+    if ! packaging/step.sh "Installing uv" "${pip_install[@]}" --only-binary :all: --require-hashes -r packaging/uv.txt; then
+        echo "pip could not install uv. A mirror or a directory of wheels needs packaging/uv.txt beside requirements.lock." >&2
+        exit 1
     fi
 }
 
 # Beside the installation, which leaves a processor free.
 start_compiling() {
-    "$venv/bin/python" -m compileall -q kvtierd "${plugins[@]/%//src}" >&2 9<&- &
+    "$python" -m compileall -q kvtierd "${plugins[@]/%//src}" >&2 9<&- &
     compiler=$!
 }
 
 install_all() {
-    # It resolves nothing, since the lock names every library. An old pip would look for the newest release of one that
-    # is required with an extra, such as coverage[toml], and then refuse it for want of a hash.
-    local install=("$venv/bin/python" -I packaging/install.py)
-    packaging/step.sh "Installing the libraries" "${install[@]}" --require-hashes -r requirements.lock
-    packaging/step.sh "Installing kvtierd and its plugins" \
-        "${install[@]}" --no-build-isolation --editable=. "${plugins[@]/#/--editable=}"
+    packaging/step.sh "Installing the libraries" "$venv/bin/python" -I packaging/install.py --require-hashes -r requirements.lock
+    # This needs no mirror: the lock has the tools that build them.
+    packaging/step.sh "Installing kvtierd and its plugins" "$venv/bin/uv" pip install --python "$venv/bin/python" \
+        --no-deps --no-build-isolation --editable=. "${plugins[@]/#/--editable=}"
     wait "$compiler"
     rm -f "$venv/.unfinished"
     touch "$venv/.ready"
@@ -88,7 +85,8 @@ if [[ -z $problem && $(ready_since) != "$ready_before_lock" ]]; then
 fi
 refuse_another_directory
 check_machine
-[[ -z $problem ]] || make_venv
+[[ -n $python ]] || python=$(packaging/find-python.sh)
 start_compiling
+[[ -z $problem ]] || make_venv
 install_uv
 install_all

@@ -1,19 +1,20 @@
-"""packaging/install.py gives the real uv what a user has set up for the real pip, and falls back on pip."""
+"""packaging/install.py gives the real uv what a user has set up for the real pip."""
 
 import contextlib
 import functools
 import hashlib
 import http.server
 import os
-import shutil
 import ssl
 import subprocess
 import sys
 import sysconfig
 import threading
+import venv
 import zipfile
 from pathlib import Path
 
+import pip
 import pytest
 import trustme
 
@@ -33,10 +34,9 @@ find-links =
 no-index = false
 cert =
 proxy =
-retries = 0
 """
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not UV.exists(), reason="make setup could not get uv")]
+pytestmark = pytest.mark.slow
 
 
 class User:
@@ -51,26 +51,28 @@ class User:
                 wheel.writestr(name, text)
         (self.wheels / "index.html").write_text(f'<a href="{WHEEL}">{WHEEL}</a>')
         self.lock(hashlib.sha256((self.wheels / WHEEL).read_bytes()).hexdigest())
-        subprocess.run(
-            [sys._base_executable, "-I", SCRIPT.with_name("make-venv.py"), home / "env"], check=True
-        )
+        venv.create(home / "env", symlinks=True)
         self.site = Path(sysconfig.get_path("purelib", "venv", {"base": home / "env"}))
-        self.uv = home / "env/bin/uv"
-        self.uv.symlink_to(UV)
+        (self.site / "pip").symlink_to(Path(pip.__file__).parent)
+        (home / "env/bin/uv").symlink_to(UV)
 
     def lock(self, digest):
         (self.home / "lock").write_text(f"only-here==1.0 --hash=sha256:{digest}\n")
 
     def install(self, conf, **variables):
-        """Returns the name of the program that has installed the wheel, or ``None``."""
+        """Returns whether the wheel was installed."""
         (self.home / "pip.conf").write_text(f"{WITHOUT_THE_MACHINES_SETTINGS}[install]\n{conf}")
-        environment = {"HOME": str(self.home), "PATH": os.environ["PATH"], **variables}
+        environment = {
+            "HOME": str(self.home),
+            "PATH": os.environ["PATH"],
+            "UV_HTTP_RETRIES": "0",
+            **variables,
+        }
         environment["PIP_CONFIG_FILE"] = str(self.home / "pip.conf")
         command = [self.home / "env/bin/python", "-I", SCRIPT, "--require-hashes", "-r", "lock"]
         done = subprocess.run(command, cwd=self.home, env=environment)
-        installer = self.site / "only_here-1.0.dist-info/INSTALLER"
-        assert installer.exists() == (done.returncode == 0)
-        return installer.read_text().strip() if installer.exists() else None
+        assert (self.site / "only_here.py").exists() == (done.returncode == 0)
+        return done.returncode == 0
 
 
 @pytest.fixture
@@ -97,49 +99,57 @@ def mirror(user):
 
 
 @pytest.mark.parametrize(
-    ("conf", "variables", "installer"),
+    ("conf", "variables", "is_trusted"),
     [
-        ("cert = ~/ca.pem", {}, "uv"),
-        ("", {"PIP_CERT": "ca.pem"}, "uv"),
-        ("", {"REQUESTS_CA_BUNDLE": "ca.pem"}, "uv"),
-        ("trusted-host = 127.0.0.1", {}, "uv"),
-        ("", {}, None),
+        ("cert = ~/ca.pem", {}, True),
+        ("", {"PIP_CERT": "ca.pem"}, True),
+        ("", {"REQUESTS_CA_BUNDLE": "ca.pem"}, True),
+        ("trusted-host = 127.0.0.1", {}, True),
+        ("", {}, False),
     ],
 )
-def test_a_mirror_is_trusted_as_pip_trusts_it(user, mirror, conf, variables, installer):
-    assert user.install(f"index-url = {mirror}\n{conf}", **variables) == installer
+def test_a_mirror_is_trusted_as_pip_trusts_it(user, mirror, conf, variables, is_trusted):
+    assert user.install(f"index-url = {mirror}\n{conf}", **variables) == is_trusted
 
 
 def test_a_variable_overrides_the_files(user):
     index = (user.home / "simple").as_uri()
-    assert user.install("index-url = file:///nor/here", PIP_INDEX_URL=index) == "uv"
+    assert user.install("index-url = file:///nor/here", PIP_INDEX_URL=index)
 
 
 def test_a_further_index_is_asked(user):
     empty = user.home / "empty"
     empty.mkdir()
     conf = f"index-url = {empty.as_uri()}\nextra-index-url =\n  {(user.home / 'simple').as_uri()}"
-    assert user.install(conf) == "uv"
+    assert user.install(conf)
 
 
 def test_local_wheels_need_no_index(user):
-    assert user.install("no-index = true\nfind-links =\n  ~/env\n  ~/simple/only-here") == "uv"
+    assert user.install("no-index = true\nfind-links =\n  ~/env\n  ~/simple/only-here")
 
 
-@pytest.mark.parametrize("program", [None, "false", "unreadable"])
-def test_pip_does_the_job_if_uv_is_missing_or_fails(user, program):
-    user.uv.unlink()
-    if program == "unreadable":
-        user.uv.touch()
-    elif program:
-        user.uv.symlink_to(shutil.which(program))
-    assert user.install("no-index = true", PIP_FIND_LINKS=str(user.wheels)) == "pip"
+def test_a_directory_of_wheels_that_is_gone_is_skipped_as_by_pip(user):
+    assert user.install(f"no-index = true\nfind-links = ~/gone {user.wheels.as_uri()}")
 
 
-def test_the_environment_has_a_pip_of_its_own(user):
-    assert str(user.site) in subprocess.check_output([user.home / "env/bin/pip", "--version"], text=True)
+def test_the_proxy_is_used(user, mirror):
+    index = mirror.replace("https:", "http:").removesuffix(
+        "/simple"
+    )  # without the proxy, that port demands TLS
+
+    class Proxy(http.server.SimpleHTTPRequestHandler):
+        def translate_path(self, path):
+            return str(user.home / path.removeprefix(f"{index}/"))
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Proxy) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            proxy = f"http://127.0.0.1:{server.server_port}"
+            assert user.install(f"index-url = {index}/simple\nproxy = {proxy}")
+        finally:
+            server.shutdown()
 
 
-def test_neither_installs_a_file_with_another_hash(user):
+def test_a_file_with_another_hash_is_not_installed(user):
     user.lock("0" * 64)
-    assert user.install("no-index = true", PIP_FIND_LINKS=str(user.wheels)) is None
+    assert not user.install("no-index = true", PIP_FIND_LINKS=str(user.wheels))

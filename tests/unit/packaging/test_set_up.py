@@ -1,6 +1,6 @@
 """``make setup`` looks before it installs, and mends its environment.
 
-make, the shell scripts, the compiler and venv are real. Other Pythons are this one, disguised, and pip only takes notes.
+make, the shell scripts, the compiler and venv are real. Other Pythons are this one, disguised; pip and uv only take notes.
 """
 
 import copy
@@ -34,14 +34,16 @@ COMPILER = shutil.which("cc") or shutil.which("gcc")
 DISGUISED_PYTHON = """
 import importlib.util, os, sys
 own_path, *arguments = sys.argv[1:]
-if arguments[:2] == ["-I", "packaging/make-venv.py"]:
+if arguments[:3] == ["-I", "-m", "venv"]:
     import pathlib, venv
-    directory = pathlib.Path(arguments[2])
+    directory = pathlib.Path(arguments[3])
     venv.create(directory, symlinks=True)
     (packages,) = directory.glob("lib/*/site-packages")
     (packages / "pip.py").write_text({pip!r})
     (directory / "bin/pip").touch()
-else:
+    (directory / "bin/uv").write_text('#!/bin/sh\\nexec "${{0%/*}}/python" -m pip uv "$@"')
+    (directory / "bin/uv").chmod(0o755)
+elif "compileall" not in arguments:
     sys.version_info = {version}
     sys._base_executable = own_path
     {change}
@@ -49,7 +51,7 @@ else:
 """
 PIP = """
 import os, sys
-if __name__ == "__main__":
+if __name__ == "__main__" and sys.argv[1] != "config":
     with open("pip.log", "a") as log:
         print(*sys.argv[1:], file=log)
     if "packaging/uv.txt" in sys.argv and "NO_UV" in os.environ:
@@ -178,6 +180,7 @@ def test_an_installed_python_is_found_behind_one_that_is_too_new(machine, name):
     calls = (machine.checkout / "pip.log").read_text()
     assert calls == InOrder(
         "--require-hashes -r packaging/uv.txt",
+        "uv pip install",
         "--no-deps --require-hashes -r requirements.lock",
         "--editable=.",
         "--editable=plugins/kvtierd-refengine",
@@ -323,9 +326,10 @@ def test_naming_another_python_makes_it_again(ready):
     assert ready.set_up(f"PYTHON={other}") == InOrder("made again", f"with {other}")
 
 
-def test_a_mirror_without_uv_will_do(machine):
+def test_a_mirror_without_uv_is_told_what_it_needs(machine):
     machine.add_python()
-    assert machine.set_up("NO_UV=1") == InOrder("uv cannot be had", "the libraries", "its plugins")
+    assert machine.set_up("NO_UV=1", status=2) == InOrder("No matching distribution", "packaging/uv.txt")
+    machine.set_up()
 
 
 def test_a_first_installation_that_failed_begins_anew(machine):
