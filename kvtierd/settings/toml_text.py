@@ -8,6 +8,8 @@ from typing import Any, Final
 
 import tomli_w
 
+from kvtierd.errors import SettingsError
+
 MAX_LINE_CHARS: Final = 100
 
 # tomli_w gives each item of a list a line. It escapes the line breaks in texts, so no text can match.
@@ -15,8 +17,8 @@ _LIST_ENTRY: Final = re.compile(r"^\S.*\[\n(?: .*\n)+\]$", re.MULTILINE)
 
 
 def format_settings_toml(settings: Mapping[str, Any]) -> str:
-    """Returns the text of a settings file with these tables. Empty tables are left out."""
-    tables = {name: _without_empty_tables(value) for name, value in settings.items() if value}
+    """Returns the text of a settings file with these tables. Empty tables and keys set to null are left out."""
+    tables = {name: _without_empty_tables(_without_nulls(value)) for name, value in settings.items() if value}
     # Only invalid settings have anything else under this key.
     has_engines = isinstance(tables.get("engine"), list) and all(
         isinstance(e, dict) for e in tables["engine"]
@@ -37,6 +39,17 @@ def format_toml_value(value: object) -> str:
     # Within two lists, a table too is written inline.
     entry = _on_one_line(tomli_w.dumps({"value": [[value]]}))
     return entry.removeprefix("value = [[").removesuffix("]]\n")
+
+
+def _without_nulls(value: Any) -> Any:
+    """Returns a copy without the keys that imported JSON sets to null. Raises ``SettingsError`` for one in a list."""
+    if value is None:
+        raise SettingsError(
+            "a list has a null, which TOML cannot express", hint="remove it, and import again"
+        )
+    if isinstance(value, Mapping):
+        return {key: _without_nulls(inner) for key, inner in value.items() if inner is not None}
+    return [_without_nulls(item) for item in value] if isinstance(value, list | tuple) else value
 
 
 def _without_empty_tables(value: Any) -> Any:

@@ -4,6 +4,7 @@ import tomllib
 
 import pytest
 
+from kvtierd.errors import SettingsError
 from kvtierd.settings.toml_text import format_settings_toml, format_toml_value
 
 
@@ -48,3 +49,10 @@ def test_any_value_comes_back_and_hides_nothing(value):
 @pytest.mark.parametrize("engine", ["a", ["a", {"name": "b"}], {"name": "a"}])
 def test_engines_of_a_wrong_type_are_written_too(engine):
     assert tomllib.loads(format_settings_toml({"engine": engine})) == {"engine": engine}
+
+
+def test_a_key_set_to_null_is_left_out_and_a_null_in_a_list_refused():
+    text = format_settings_toml({"engine": [{"args": {"a": {"b": None, "c": 1}}}]})
+    assert tomllib.loads(text) == {"engine": [{"args": {"a": {"c": 1}}}]}
+    with pytest.raises(SettingsError):
+        format_settings_toml({"engine": [{"args": {"a": [1, None]}}]})
