@@ -145,7 +145,7 @@ def test_no_key_of_the_gateway_is_in_it(host):
 
 @pytest.mark.slow
 def test_a_drop_in_that_does_not_parse_is_quoted_nowhere_and_the_logs_stay_masked(host):
-    (host / "conf.d/20.toml").write_text("[meta]\nuser = unrec0gnisable\n")
+    (host / "conf.d/20.toml").write_text("[meta]\nuser = “unrec0gnisable”\n")
     (problem,) = check_settings(host / "kvtierd.toml")[1]
     assert "unrec0gnisable" in str(problem)
     EventLog(host / "state").add("error", "reload", f"the settings have 1 problem:\n{problem}")
@@ -157,7 +157,7 @@ def test_a_drop_in_that_does_not_parse_is_quoted_nowhere_and_the_logs_stay_maske
     files = content(bundle_of(host).path)
     for secret in ("unrec0gnisable", PLANTED, SLASHED[1:8], "kn0wn-to-be"):
         assert [name for name, text in files.items() if secret in text] == []
-    assert "20.toml has 29 bytes, and is not TOML at line 2" in files["settings.toml"]
+    assert "20.toml has 35 bytes, and is not TOML at line 2" in files["settings.toml"]
     assert "20.toml:2" in files["events.jsonl"]
     assert "it goes on" in next(text for name, text in files.items() if "--unit=kvtierd" in name)
     assert "277,760 tokens" in files["logs/units/e.log"]
