@@ -210,7 +210,7 @@ MUTANTS = (
            TrafficMonitor._is_replaced, " and self._is_gateway_serving()", ""),
     # -- requests
     Mutant("a file with the same values is no change at an upgrade", "upgrade_after_saving_the_same_settings",
-           CandidatePlanner._is_plan_made_from, "recorded is None or", "True or"),
+           CandidatePlanner._is_plan_made_from, "recorded is not None and", "False and"),
     Mutant("a restart cancels a stop under way", "restart_that_waits_outlasts_an_earlier_stop",
            Supervisor.cancel_unfinished_stop, "self.request_start(unit_id)", "pass"),
     Mutant("a request outlives its daemon", "restart_outlives_its_daemon",

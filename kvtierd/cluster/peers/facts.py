@@ -16,7 +16,7 @@ OLD_KEYS = "old"
 UNNAMED_WEIGHTS = "unnamed"  # in place of an id of version 3: the weights cannot be hashed or named
 NO_IDENTITY = "none"  # likewise: kvtierd gives this engine no identity
 DIGEST_MARK = "#"  # begins a shared setting that goes as a digest
-# It may differ between nodes, and is in the digest only because nodes up to 0.6.0 have it in theirs.
+# It may differ between nodes, and is in the digest only because the digest must stay as it is between releases.
 UNSHARED_SETTING = "[pool] purge_on_unclean"
 # The pool's limits, by the names that they have in the table of ``describe_mismatches``.
 CEILINGS = ("world_size", "max_rank_bytes")
@@ -276,7 +276,7 @@ class NodeFacts:
     farewell: str = ""
     incidents: tuple[Incident, ...] = ()
     attempts: tuple[Attempt, ...] = ()
-    why_crash_purges: str | None = None
+    why_crash_purges: str = ""
     disproved_attempts: tuple[str, ...] = ()
     replicas: tuple[Replica, ...] = ()
     linked_ranks: tuple[int, ...] = ()

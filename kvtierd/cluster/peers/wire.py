@@ -86,7 +86,7 @@ SILENCE_SECONDS = 50.0  # after this the stream is given up
 PEER_PROBLEM = ProblemKind(
     "cluster.peer-problem", "A node of the previous release reports a problem without a code."
 )
-# Nothing here reads these. Without them, 0.6.0 would take this node for one that restarts engines without the turn.
+# 0.6.0 misjudges a node that omits these, or ``why_crash_purges``, ``max_rank_bytes`` or ``EngineKeys.version``.
 _CONSTANT_FACTS: Mapping[str, Any] = {"takes_turns": True}
 PROBLEM_TEXTS = ("code", "message", "cause", "hint", "unit", "subject")
 
@@ -501,9 +501,7 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
         members_run=wire.members_run,
         meta_runs=wire.meta_runs,
         farewell=validate_text("farewell", wire.farewell),
-        why_crash_purges=validate_text("why_crash_purges", wire.why_crash_purges)
-        if wire.HasField("why_crash_purges")
-        else None,
+        why_crash_purges=validate_text("why_crash_purges", wire.why_crash_purges),
         attempts=tuple(
             _attempt_from_wire(wire.node, attempt)
             for attempt in validate_count("attempts", wire.attempts, MAX_ATTEMPTS)

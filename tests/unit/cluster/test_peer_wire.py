@@ -18,7 +18,7 @@ from kvtierd.cluster.election.messages import (
     Release,
 )
 from kvtierd.cluster.leadership import ClusterView, PoolRank
-from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
+from kvtierd.cluster.peers.facts import EngineFacts, EngineKeys, HostMemory, NodeFacts, OwnRank
 from kvtierd.cluster.peers.wire import (
     MAX_EPOCH,
     election_from_wire,
@@ -164,7 +164,8 @@ def test_the_members_of_the_pool_travel_with_the_view() -> None:
 
 def test_the_facts_have_what_the_previous_release_would_miss():
     """It takes a node without one of these for an older one."""
-    facts = NodeFacts("a", max_rank_bytes=4096, why_crash_purges="")
+    facts = NodeFacts("a", max_rank_bytes=4096, engine_keys=(EngineKeys("e", version="2"),))
     sent = pb.NodeFacts.FromString(facts_to_wire(facts).SerializeToString())
     by_number = {field.number: value for field, value in sent.ListFields()}
     assert (by_number[71], by_number[51], by_number[44]) == (True, "", 4096)
+    assert by_number[41][0].version == "2"
