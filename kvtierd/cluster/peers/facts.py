@@ -11,8 +11,6 @@ from typing import NamedTuple
 from kvtierd.plan.network.closed_ports import PortFacts
 from kvtierd.plan.shares import EngineShare
 
-# ``EngineKeys.running`` of an engine whose keys do not identify its weights. The value is sent to peers.
-OLD_KEYS = "old"
 UNNAMED_WEIGHTS = "unnamed"  # in place of an id of version 3: the weights cannot be hashed or named
 NO_IDENTITY = "none"  # likewise: kvtierd gives this engine no identity
 DIGEST_MARK = "#"  # begins a shared setting that goes as a digest
@@ -109,12 +107,11 @@ class EngineKeys(NamedTuple):
     """
 
     unit: str
-    running: str = ""
+    running_v2: str = ""
     unchecked: str = ""
     stated: str = ""
     problem: str = ""
     version: str = ""
-    running_v2: str = ""
     loaded_v2: str = ""
     on_disk_v2: str = ""
     running_v3: str = ""
@@ -124,7 +121,7 @@ class EngineKeys(NamedTuple):
     @property
     def id_in_use(self) -> str:
         """The id of the samples in the engine's keys. Engines with different ids share no blocks."""
-        return self.running_v2 or self.running
+        return self.running_v2
 
     @property
     def runs_with_version_2(self) -> bool:
@@ -345,9 +342,7 @@ def key_notes(engines: list[tuple[str, EngineKeys]]) -> list[str]:
     """
     keys_by_engine = {f"{keys.unit} on {node}": keys for node, keys in engines}
     notes = [f"{name} {keys.problem}" for name, keys in keys_by_engine.items() if keys.problem]
-    old = [
-        name for name, keys in keys_by_engine.items() if keys.running == OLD_KEYS or keys.runs_with_version_2
-    ]
+    old = [name for name, keys in keys_by_engine.items() if keys.runs_with_version_2]
     has_new_keys = any(keys.running_v3 for keys in keys_by_engine.values())
     if old and has_new_keys:
         notes.append(

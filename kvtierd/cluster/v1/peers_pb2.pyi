@@ -434,15 +434,12 @@ class PartRun(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., instance: _Optional[str] = ..., running: _Optional[bool] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., partners: _Optional[_Mapping[str, str]] = ..., options: _Optional[str] = ..., asks: _Optional[str] = ..., order: _Optional[str] = ..., order_number: _Optional[int] = ..., weights: _Optional[str] = ...) -> None: ...
 
 class EngineKeys(_message.Message):
-    __slots__ = ("unit", "running", "on_disk", "unchecked", "stated", "problem", "version", "loaded", "running_v2", "loaded_v2", "on_disk_v2", "running_v3", "loaded_v3", "on_disk_v3")
+    __slots__ = ("unit", "unchecked", "stated", "problem", "version", "running_v2", "loaded_v2", "on_disk_v2", "running_v3", "loaded_v3", "on_disk_v3")
     UNIT_FIELD_NUMBER: _ClassVar[int]
-    RUNNING_FIELD_NUMBER: _ClassVar[int]
-    ON_DISK_FIELD_NUMBER: _ClassVar[int]
     UNCHECKED_FIELD_NUMBER: _ClassVar[int]
     STATED_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
-    LOADED_FIELD_NUMBER: _ClassVar[int]
     RUNNING_V2_FIELD_NUMBER: _ClassVar[int]
     LOADED_V2_FIELD_NUMBER: _ClassVar[int]
     ON_DISK_V2_FIELD_NUMBER: _ClassVar[int]
@@ -450,20 +447,17 @@ class EngineKeys(_message.Message):
     LOADED_V3_FIELD_NUMBER: _ClassVar[int]
     ON_DISK_V3_FIELD_NUMBER: _ClassVar[int]
     unit: str
-    running: str
-    on_disk: str
     unchecked: str
     stated: str
     problem: str
     version: str
-    loaded: str
     running_v2: str
     loaded_v2: str
     on_disk_v2: str
     running_v3: str
     loaded_v3: str
     on_disk_v3: str
-    def __init__(self, unit: _Optional[str] = ..., running: _Optional[str] = ..., on_disk: _Optional[str] = ..., unchecked: _Optional[str] = ..., stated: _Optional[str] = ..., problem: _Optional[str] = ..., version: _Optional[str] = ..., loaded: _Optional[str] = ..., running_v2: _Optional[str] = ..., loaded_v2: _Optional[str] = ..., on_disk_v2: _Optional[str] = ..., running_v3: _Optional[str] = ..., loaded_v3: _Optional[str] = ..., on_disk_v3: _Optional[str] = ...) -> None: ...
+    def __init__(self, unit: _Optional[str] = ..., unchecked: _Optional[str] = ..., stated: _Optional[str] = ..., problem: _Optional[str] = ..., version: _Optional[str] = ..., running_v2: _Optional[str] = ..., loaded_v2: _Optional[str] = ..., on_disk_v2: _Optional[str] = ..., running_v3: _Optional[str] = ..., loaded_v3: _Optional[str] = ..., on_disk_v3: _Optional[str] = ...) -> None: ...
 
 class EnginePart(_message.Message):
     __slots__ = ("unit", "state", "pool_ready")
