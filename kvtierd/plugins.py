@@ -31,8 +31,6 @@ DRIVER_MEMBERS = (
 )  # fmt: skip
 GATEWAY_MEMBERS = ("name", "api_version", "launch", "render_workers", "read_workers", "observe")
 
-# Members that came with a later plugin API: a driver written for an earlier one need not have them.
-MEMBERS_SINCE: dict[str, int] = {}
 DEFAULT_GATEWAY = "kvtierd.gateway.smg:SmgDriver"  # loaded by name, like a plugin's driver
 LOAD_SECONDS = 20.0  # an import reads many files, perhaps over a network
 # Process-wide, so that a hung plugin costs one thread however often it is loaded.
@@ -191,27 +189,24 @@ def _load_plugin(
         if not re.fullmatch(r"[a-z0-9-]+\.[a-z0-9-]+", str(getattr(check, "id", ""))):
             raise PluginError(f"the check {getattr(check, 'id', check)!r} has no id of the form group.name")
     for driver in engine_drivers:
-        _check_driver(driver)
+        _check_driver(driver, DRIVER_MEMBERS)
     for gateway in gateways:
         _check_driver(gateway, GATEWAY_MEMBERS)
     engines = {driver.name: (driver, BoundedDriver(driver, _CALLS)) for driver in engine_drivers}
     return engines, checks, {gateway.name: BoundedGateway(gateway, _CALLS) for gateway in gateways}
 
 
-def required_driver_members(api_version: int) -> tuple[str, ...]:
-    """Returns the attributes that an engine driver written for this version of the plugin API must have."""
-    return tuple(name for name in DRIVER_MEMBERS if MEMBERS_SINCE.get(name, 0) <= api_version)
+def required_driver_members(_api_version: int) -> tuple[str, ...]:
+    """Returns the attributes that an engine driver must have."""
+    return DRIVER_MEMBERS
 
 
-def _check_driver(driver: EngineDriver | GatewayDriver, members: tuple[str, ...] = ()) -> None:
-    """Raises ``PluginError`` if the driver lacks a required member or is written for an unsupported API.
-
-    ``members``, if given, replace those that an engine driver must have.
-    """
-    version = getattr(driver, "api_version", API_VERSION)
-    missing = [name for name in members or required_driver_members(version) if not hasattr(driver, name)]
+def _check_driver(driver: EngineDriver | GatewayDriver, members: tuple[str, ...]) -> None:
+    """Raises ``PluginError`` if the driver lacks one of ``members`` or is written for an unsupported API."""
+    missing = [name for name in members if not hasattr(driver, name)]
     if missing:
         raise PluginError(f"the driver {getattr(driver, 'name', driver)!r} lacks {', '.join(missing)}")
+    version = driver.api_version
     if not OLDEST_API_VERSION <= version <= API_VERSION:
         supported = str(API_VERSION)
         if OLDEST_API_VERSION < API_VERSION:
@@ -222,13 +217,11 @@ def _check_driver(driver: EngineDriver | GatewayDriver, members: tuple[str, ...]
 
 
 def deprecation_warnings(driver: EngineDriver) -> list[str]:
-    """Returns one warning if the driver is written for an older plugin API, else none."""
+    """Returns one warning if the driver is written for a deprecated plugin API, else none."""
     if driver.api_version == API_VERSION:
         return []
-    lacking = [name for name, since in MEMBERS_SINCE.items() if since > driver.api_version]
-    without = f", and does without {', '.join(lacking)}" if lacking else ""
     warning = (
-        f"the driver {driver.name!r} is written for plugin API {driver.api_version}{without};"
+        f"the driver {driver.name!r} is written for plugin API {driver.api_version};"
         f" kvtierd has {API_VERSION} now and a later one will refuse it"
     )
     return [warning]

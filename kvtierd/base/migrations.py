@@ -10,6 +10,8 @@ from __future__ import annotations
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from kvtierd.base.state_file import Content
 
 
@@ -30,11 +32,11 @@ def migrate_unit(unit: Content) -> Content:
 
 def _without_extra_holders(pool: Content) -> Content:
     """Counts the holders that 0.2.0 added to a running pool as a change of size that waits for a full restart."""
-    pool = dict(pool)
-    extra_bytes = sum(holder["dram_bytes"] for holder in pool.pop("extra_holders", ()))
+    extra_bytes = sum(holder["dram_bytes"] for holder in pool.get("extra_holders", ()))
     if not extra_bytes:
         return pool
     return pool | {
+        "extra_holders": [],
         "capacity_bytes": pool["capacity_bytes"] - extra_bytes,
         "pending_bytes": pool.get("pending_bytes") or pool["capacity_bytes"],
         "pending_restart": True,
@@ -70,3 +72,30 @@ def drop_outdated_settings(applied: Content, made_by: str) -> Content:
     """
     is_outdated = not made_by or made_by.startswith("kvtierd 0.3.")
     return applied | {"in_force": None} if is_outdated else applied
+
+
+def migrate_inventory(inventory: Content, kind_by_name: Callable[[str], str]) -> Content:
+    """Converts the output of ``kvtierctl inventory --json``.
+
+    Up to 0.2.0, the faults of npu-smi and of interpreters were only in the words of a problem. Up to 0.4.0, it told only
+    whether a model is hybrid; ``kind_by_name`` returns the kind of cache that a model's name suggests, or "unknown".
+    """
+    npu_problems = [text for text in inventory.get("problems", ()) if "npu-smi" in str(text)]
+    installs = [_with_interpreter_fault(install) for install in inventory.get("memcache", ())]
+    caches = {
+        path: {"kind": _hybrid_kind(kind_by_name(path)) if is_hybrid else "full"}
+        for path, is_hybrid in inventory.get("hybrid_models", {}).items()
+    }
+    return {"npu_problems": npu_problems, "model_caches": caches} | inventory | {"memcache": installs}
+
+
+def _with_interpreter_fault(install: Content) -> Content:
+    problem = install.get("problem") or ""
+    if not problem.startswith("the interpreter "):
+        return install
+    return {"interpreter_fault": "timeout" if "no answer within" in problem else "failed"} | install
+
+
+def _hybrid_kind(kind_by_name: str) -> str:
+    """Returns the kind that the name suggests, or else the hybrid kind from which the least follows."""
+    return "window" if kind_by_name == "unknown" else kind_by_name

@@ -3,7 +3,7 @@
 The same rules hold for all of them (``kvtierd.base.state_formats`` lists them):
 
 - A file without a version number is of version 1.
-- An older version is migrated when it is read. A newer one is read as far as it is understood: its readers leave out the
+- A lower version is migrated when it is read. A higher one is read as far as it is understood: its readers leave out the
   fields that they do not know.
 - A damaged file counts as lost, which is reported once. It stays where it is until it is written again, and is then
   renamed.

@@ -133,7 +133,7 @@ class GatewayKeys:
             return access_from(gateway, {})
 
     def _record_if_unknown(self, present: GatewayAccess) -> None:
-        """Takes the present files for those of a gateway that a release before 0.6.0 has started."""
+        """Takes the present files for those of a running gateway whose start is not on record."""
         if self._running is None:  # asked after the read, during which a start may have recorded its own
             self._record(present)
 

@@ -153,7 +153,7 @@ async def count_owned_pages(settings: Settings, default_size_bytes: int | None) 
 
 def save_plan(settings: Settings, plan: NodePlan) -> None:
     """Stores the current plan, so that a restarted daemon knows its units even if it cannot make a new one."""
-    _plan_file(settings, lambda _: None).write(plan.as_json_values())
+    _plan_file(settings, lambda _: None).write(plan.model_dump(mode="json"))
 
 
 def is_stored_plan_newer(settings: Settings, settings_file: Path) -> bool:

@@ -51,13 +51,11 @@ class Adjustments(Record):
     evict_high: Annotated[int, Field(ge=1, le=99)] | None = None
     evict_low: Annotated[int, Field(ge=1, le=98)] | None = None
     holders: tuple[AddedHolder, ...] = ()
-    engine_bytes: dict[str, Annotated[int, Field(gt=0)]] = Field(
-        default_factory=dict, exclude_if=lambda value: not value
-    )
-    ssd_off: dict[str, str] = Field(default_factory=dict, exclude_if=lambda value: not value)
-    ssd_failures: dict[str, int] = Field(default_factory=dict, exclude_if=lambda value: not value)
-    ssd_in_cluster: bool = Field(default=False, exclude_if=lambda value: not value)
-    lacks_filter: bool = Field(default=False, exclude_if=lambda value: not value)
+    engine_bytes: dict[str, Annotated[int, Field(gt=0)]] = Field(default_factory=dict)
+    ssd_off: dict[str, str] = Field(default_factory=dict)
+    ssd_failures: dict[str, int] = Field(default_factory=dict)
+    ssd_in_cluster: bool = False
+    lacks_filter: bool = False
 
     def without_ssds(self, reasons: Mapping[str, str]) -> Adjustments:
         """Returns a copy in which these disks are off and have one more failure counted.

@@ -131,6 +131,7 @@ class ProfileSource(Record):
 
     start: tuple[str, ...] = ()
     tables: dict[str, str] = Field(default_factory=dict)
+    # The dumped fields are hashed into the key of a cached profile.
     files: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
     recorded: EngineProfile = EngineProfile()
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import functools
+from collections.abc import Callable, Mapping
 
 from kvtierd.base.secrets.harmless import hidden_values
-from kvtierd.base.secrets.redact import Redactor
+from kvtierd.base.secrets.redact import Redactor, SecretIndex
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.settings import Settings
@@ -26,9 +27,10 @@ def with_hidden_values(plan: NodePlan, settings: Settings, inventory: Inventory)
 
 def _record_in_plan(plan: NodePlan, hidden: set[str], in_option_files: Mapping[str, set[str]]) -> NodePlan:
     mask = Redactor(hidden)
+    find_hidden = functools.cache(SecretIndex(hidden).find_in)  # most words are the same in all engines
     changes = {
         "hidden_values": tuple(sorted(hidden)),
-        "units": tuple(_record_in_unit(unit, hidden, in_option_files) for unit in plan.units),
+        "units": tuple(_record_in_unit(unit, find_hidden, in_option_files) for unit in plan.units),
         "notes": tuple(note.model_copy(update={"message": mask(note.message)}) for note in plan.notes),
         "refusals": tuple(
             refusal.model_copy(update={"message": mask(refusal.message), "hint": mask(refusal.hint)})
@@ -43,10 +45,12 @@ def _record_in_plan(plan: NodePlan, hidden: set[str], in_option_files: Mapping[s
     return plan.model_copy(update=changes)
 
 
-def _record_in_unit(unit: UnitSpec, hidden: set[str], in_option_files: Mapping[str, set[str]]) -> UnitSpec:
+def _record_in_unit(
+    unit: UnitSpec, find_hidden: Callable[[str], set[str]], in_option_files: Mapping[str, set[str]]
+) -> UnitSpec:
     """Returns the unit with only its own hidden values, so that it holds no other unit's secret."""
     launch = (*unit.argv, *unit.env.values())
-    own = {value for value in hidden if any(map(Redactor([value]).finds_known, launch))}
+    own = {value for word in launch for value in find_hidden(word)}
     if unit.kind == "engine":
         own |= in_option_files.get(unit.name, set())
     return unit.model_copy(update={"hidden_values": tuple(sorted(own))})

@@ -6,10 +6,12 @@ of memory is not "no memory".
 
 from __future__ import annotations
 
-from typing import Any, Literal
+import contextlib
+from typing import Any, Literal, Self
 
-from pydantic import Field, model_validator
+from pydantic import Field
 
+from kvtierd.base.migrations import migrate_inventory
 from kvtierd.plan.engine_profile import EngineProfile
 from kvtierd.plan.model_cache import ModelCache
 from kvtierd.plan.record import Record as Record  # noqa: PLC0414 - plugins import it from here
@@ -67,9 +69,9 @@ class Npu(Record):
     hbm_used_bytes: int | None = None
     numa_node: int | None = None
     physical_id: int | None = None  # unlike ``device``, it stays the same when another card is missing
-    owner: NpuOwner | None = Field(default=None, exclude_if=lambda value: value is None)
+    owner: NpuOwner | None = None
     # Whether device-share is on, so that several containers may open it.
-    shared: bool | None = Field(default=None, exclude_if=lambda value: value is None)
+    shared: bool | None = None
 
 
 class NpuProcess(Record):
@@ -113,16 +115,7 @@ class MemcacheInstall(Record):
     library_dirs: tuple[str, ...] = ()
     packages: dict[str, str] = Field(default_factory=dict)
     problem: str | None = None
-    interpreter_fault: CommandFault | None = Field(default=None, exclude_if=lambda value: value is None)
-
-    @model_validator(mode="before")
-    @classmethod
-    def _derive_interpreter_fault(cls, content: Any) -> Any:
-        """Adds ``interpreter_fault`` to data from a release that had it only in the words of ``problem``."""
-        if not isinstance(content, dict) or not str(content.get("problem")).startswith("the interpreter "):
-            return content
-        fault = "timeout" if "no answer within" in content["problem"] else "failed"
-        return {"interpreter_fault": fault, **content}
+    interpreter_fault: CommandFault | None = None
 
 
 class AscendInstall(Record):
@@ -224,31 +217,31 @@ class Inventory(Record):
     ascend: AscendInstall = AscendInstall()
     memcache: tuple[MemcacheInstall, ...] = ()
     engines: tuple[EngineProfile, ...] = ()
-    environments: tuple[StartEnvironment, ...] = Field(default=(), exclude_if=lambda value: not value)
+    environments: tuple[StartEnvironment, ...] = ()
     # Model directory -> whether some layer has other than full attention; absent where config.json does not tell.
-    hybrid_models: dict[str, bool] = Field(default_factory=dict, exclude_if=lambda value: not value)
-    # The same in detail. The inventories of releases up to 0.4.0 lack it.
-    model_caches: dict[str, ModelCache] = Field(default_factory=dict, exclude_if=lambda value: not value)
+    hybrid_models: dict[str, bool] = Field(default_factory=dict)
+    # The same in detail.
+    model_caches: dict[str, ModelCache] = Field(default_factory=dict)
     # Model directory on the host -> its file which shows that the model embeds or reranks.
-    embedding_models: dict[str, str] = Field(default_factory=dict, exclude_if=lambda value: not value)
+    embedding_models: dict[str, str] = Field(default_factory=dict)
     # By engine. These are never recorded: they are private, and belong to the settings more than to the host.
     option_files: dict[str, OptionFile] = Field(default_factory=dict, exclude=True)
     shm_total_bytes: int | None = None
     # On A3: the memory in the address ranges from which the driver takes a pool over device_sdma.
-    fabric_memory_bytes: int | None = Field(default=None, exclude_if=lambda value: value is None)
+    fabric_memory_bytes: int | None = None
     disks: tuple[Disk, ...] = ()
     problems: tuple[str, ...] = ()  # what could not be found out, and why
     # A part of ``problems``.
-    npu_problems: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
-    npu_smi_fault: NpuSmiFault | None = Field(default=None, exclude_if=lambda value: value is None)
+    npu_problems: tuple[str, ...] = ()
+    npu_smi_fault: NpuSmiFault | None = None
 
-    @model_validator(mode="before")
     @classmethod
-    def _derive_npu_problems(cls, content: Any) -> Any:
-        """Adds ``npu_problems`` to data from a release that listed them only among ``problems``."""
-        if not isinstance(content, dict) or not isinstance(content.get("problems"), list):
-            return content
-        return {"npu_problems": [text for text in content["problems"] if "npu-smi" in str(text)], **content}
+    def from_stored(cls, content: Any) -> Self:
+        """Validates the output of ``kvtierctl inventory --json`` of any release. Raises ``ValueError``."""
+        # What has no inventory's shape is left for the validation, which names the wrong field.
+        with contextlib.suppress(AttributeError, TypeError):
+            content = migrate_inventory(content, lambda path: ModelCache.from_name(path).kind)
+        return super().from_stored(content)
 
     def install_in(self, python: str) -> MemcacheInstall | None:
         """Returns the MemCache and engine packages found in this interpreter, or ``None``."""

@@ -210,8 +210,8 @@ class EngineTalk(Record):
     l3_detach: tuple[HttpCall, ...] = ()
     l3_attach: tuple[HttpCall, ...] = ()
     l3_fixed: str = ""
-    names_from_file: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
-    rank_urls: dict[str, str] = Field(default_factory=dict, exclude_if=lambda value: not value)
+    names_from_file: tuple[str, ...] = ()
+    rank_urls: dict[str, str] = Field(default_factory=dict)
 
 
 def list_metrics_urls(
@@ -240,7 +240,10 @@ NO_RESOURCES = Resources()
 
 
 class KeyPlan(Record):
-    """What an engine's ``IDENTITY_MARK`` is made from."""
+    """What an engine's ``IDENTITY_MARK`` is made from.
+
+    ``plain.identity`` hashes the fields as they are dumped, so a new one needs ``exclude_if``.
+    """
 
     weights: tuple[str, ...] = ()  # paths of this host, or names; none: its driver cannot separate keys
     image: str = ""
@@ -300,7 +303,7 @@ class EnginePatch(Record):
     name: str
     marker_name: str = Field(pattern=r"^\w[\w.-]*$")
     harm: str
-    guards_pool: bool = Field(default=False, exclude_if=lambda value: not value)
+    guards_pool: bool = False
 
 
 class Hazard(Record):
@@ -357,19 +360,19 @@ class UnitSpec(Record):
     blocked: str | None = None  # why it cannot start now (a device is in use)
     resources: Resources = NO_RESOURCES
     # Its main process speaks the protocol of ``kvtierd.units.in_place``.
-    restarts_in_place: bool = Field(default=False, exclude_if=lambda value: not value)
+    restarts_in_place: bool = False
     # An engine with L3 off because the pool was missing at its start; never set in a plan.
-    awaits_pool: bool = Field(default=False, exclude_if=lambda value: not value)
+    awaits_pool: bool = False
     # The block devices that it overwrites.
-    disks: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
+    disks: tuple[str, ...] = ()
     # The digest of a process that differs from this specification only by an upgrade, and so needs no restart.
-    earlier_digest: str = Field(default="", exclude_if=lambda value: not value)
+    earlier_digest: str = ""
     kv_keys: KeyPlan | None = Field(default=None, exclude_if=lambda value: value is None)
-    setup: EngineSetup | None = Field(default=None, exclude_if=lambda value: value is None)
-    on_failed_load: FailedLoad = Field(default="unknown", exclude_if=lambda value: value == "unknown")
-    pool_support: PoolSupport = Field(default=PoolSupport(), exclude_if=lambda value: value == PoolSupport())
-    patches: tuple[EnginePatch, ...] = Field(default=(), exclude_if=lambda value: not value)
-    hazards: tuple[Hazard, ...] = Field(default=(), exclude_if=lambda value: not value)
+    setup: EngineSetup | None = None
+    on_failed_load: FailedLoad = "unknown"
+    pool_support: PoolSupport = PoolSupport()
+    patches: tuple[EnginePatch, ...] = ()
+    hazards: tuple[Hazard, ...] = ()
     # Those of the plan's ``hidden_values`` that are in its command line, environment or file of options.
     hidden_values: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value, repr=False)
     planned_digest: str = Field(default="", exclude=True)  # the digest before IDENTITY_MARK was filled in
@@ -380,8 +383,7 @@ class UnitSpec(Record):
     @property
     def digest(self) -> str:
         """A hash of the fields whose change needs a restart of the running process; ``planned_digest`` if set."""
-        # Running units carry digests that earlier releases made. Add a field only where it is set, as below; otherwise
-        # every digest changes with the upgrade.
+        # Add a field only where it is set, as below; otherwise every running unit's digest changes with an upgrade.
         relevant = self.model_dump(
             include={"id", "argv", "env", "user", "cwd", "devices", "namespace", "files_digest"}, mode="json"
         )
@@ -455,6 +457,8 @@ class PoolPlan(Record):
     alignment_bytes: int = 0
     world_size: int = 0
     added_bytes: int = 0  # what the policy added to holders or engines; not part of the capacity
+    # The fields as they are dumped, this empty one too, make the stored hash ``rollout.revision.pool_id``.
+    extra_holders: tuple[()] = ()
     pending_bytes: int = 0  # the capacity that the settings give, while a change of size waits
     # It waits for a full restart.
     pending_restart: bool = Field(default=False, exclude_if=lambda value: not value)
@@ -616,9 +620,9 @@ class Worker(Record):
     role: Literal["both", "prefill", "decode"] = "both"
     bootstrap_port: int | None = None
     local_only: bool = False
-    served_name: str = Field(default="", exclude_if=lambda value: not value)
-    handover: Handover = Field(default="", exclude_if=lambda value: not value)
-    rank_ports: tuple[int, ...] = Field(default=(), exclude_if=lambda value: not value)
+    served_name: str = ""
+    handover: Handover = ""
+    rank_ports: tuple[int, ...] = ()
 
 
 class GatewayPlan(Record):
@@ -637,7 +641,7 @@ class GatewayPlan(Record):
     driver: str
     nodes: tuple[str, ...]
     model: str | None = None
-    models: dict[str, str] = Field(default_factory=dict, exclude_if=lambda value: not value)
+    models: dict[str, str] = Field(default_factory=dict)
     disaggregated: bool = False
     workers: dict[str, Worker] = Field(default_factory=dict)
     excluded: dict[str, str] = Field(default_factory=dict)
@@ -668,14 +672,14 @@ class NodePlan(Record):
     tls: MemcacheTls | None = None
     dies: int = 0  # of this node's NPUs
     left_out: dict[str, str] = Field(default_factory=dict)  # engines of this node that are not planned -> why
-    gateway: GatewayPlan | None = Field(default=None, exclude_if=lambda value: value is None)
+    gateway: GatewayPlan | None = None
     ssd: SsdPlan | None = Field(default=None, exclude_if=lambda value: value is None)
     # The versions of kvtierd and its plugins; only in a plan that a daemon has applied.
-    made_by: str = Field(default="", exclude_if=lambda value: not value)
+    made_by: str = ""
     # With device_sdma: how much of the host's memory can hold the pool, if that is known.
-    fabric_memory_bytes: int | None = Field(default=None, exclude_if=lambda value: value is None)
+    fabric_memory_bytes: int | None = None
     # The messages of the refusals of ``validation.known_failures`` that this host has run with, newest first.
-    tolerated_failures: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
+    tolerated_failures: tuple[str, ...] = ()
     # What the operator has supplied and is not known to be harmless. ``shown`` masks these values.
     hidden_values: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value, repr=False)
     # With ``direct``: the plan for each possible master. Neither shown nor stored.
@@ -697,10 +701,6 @@ class NodePlan(Record):
     def unit(self, unit_id: str) -> UnitSpec | None:
         """Returns the specification with this id, or ``None``."""
         return next((u for u in self.units if u.id == unit_id), None)
-
-    def as_json_values(self) -> dict[str, Any]:
-        """Returns the plan as JSON values. Secrets are not masked, and failover plans are left out."""
-        return self.model_dump(mode="json")
 
     def shown(self) -> Self:
         """Returns a copy that may leave the host: ``hidden_values`` and whatever looks like a secret are masked.

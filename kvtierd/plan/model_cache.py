@@ -7,8 +7,6 @@ import re
 from collections.abc import Mapping
 from typing import Final, Literal
 
-from pydantic import Field
-
 from kvtierd.plan.record import Record
 
 CacheKind = Literal["unknown", "full", "window", "recurrent", "compressed"]
@@ -67,7 +65,7 @@ class ModelCache(Record):
     kind: CacheKind = "unknown"
     family: str = ""
     sizes: LayerSizes | None = None
-    has_experts: bool = Field(default=False, exclude_if=lambda value: not value)
+    has_experts: bool = False
 
     @classmethod
     def from_name(cls, name: str) -> ModelCache:

@@ -214,13 +214,14 @@ class NodeContext:
                 "correct [meta] python: it must name a Python that has memcache-hybrid",
             )
         elif meta.runtime == "wheel":
-            # The inventory's problem may end with the command that mends it, and that belongs into the hint.
-            found, _, command = why.partition("; run: ")
-            command = command or f"{self.python} -m pip install memcache-hybrid"
+            has_command = (
+                install is not None and install.problem
+            )  # the inventory's problem says how to mend it
+            remedy = "run that command" if has_command else f"{self.python} -m pip install memcache-hybrid"
             self.remarks.refuse(
                 "memcache.missing",
-                f"MemCache was not found in {self.python}{found}",
-                f"{command}; or name its interpreter: [meta] python",
+                f"MemCache was not found in {self.python}{why}",
+                f"{remedy}; or name its interpreter: [meta] python",
             )
         else:
             self.remarks.refuse(

@@ -495,10 +495,12 @@ def _plan_engines(
     """
     engines = []
     left_out = {}
+    for_peers = {engine.name for engine in engines_for_peers(node.settings, node.name)}
     for engine in node.engines:
         if engine.name in skipped:
             continue
-        planned = _ask_driver(node, engine, memcache)
+        leaves_loopback = engine.name in for_peers and not node.adjustments.lacks_filter
+        planned = _ask_driver(node, engine, memcache, leaves_loopback=leaves_loopback)
         if planned is None:
             # find_driver, build_engine_context and plan_engine note the reason just before they return None.
             left_out[engine.name] = node.remarks.notes[-1].message
@@ -521,9 +523,9 @@ def _plan_engines(
 
 
 def _ask_driver(
-    node: NodeContext, engine: EngineSettings, memcache: MemcacheConf | None
+    node: NodeContext, engine: EngineSettings, memcache: MemcacheConf | None, *, leaves_loopback: bool
 ) -> PlannedEngine | None:
-    """Returns the engine as its driver launches it, or ``None`` with a note. It leaves loopback if the peers need that."""
+    """Returns the engine as its driver launches it, or ``None`` with a note."""
     driver = find_driver(engine, node.drivers, node.remarks)
     if driver is None:
         return None
@@ -532,7 +534,7 @@ def _ask_driver(
     )
     if context is None:
         return None
-    if engine in engines_for_peers(node.settings, node.name) and not node.adjustments.lacks_filter:
+    if leaves_loopback:
         opened = {"host": wildcard_for(node.settings, node.name)}
         remarks = Remarks()
         planned = plan_engine(

@@ -6,6 +6,8 @@ The sample of db51fff has three more directories, which that release wrote outsi
 with a change that was rolled back, one that has failed and halts a second engine, and an ignored failed load. ``parts/`` is
 from an engine on two hosts. ``rollouts/`` is the playbooks' record, written by their class from made-up values.
 The sample of 3d34c8b has ``trouble/`` and ``parts/`` too, and in ``trial/`` the record of a running ``kvtierctl trial``.
+Each ``kept/inventory.json`` is that release's ``kvtierctl inventory --json`` for a hybrid and a plain model, on a host whose
+npu-smi and interpreter exit with 1.
 The settings inside ``good-settings.json`` are in base64, and keep the paths and ports of the sample.
 """
 

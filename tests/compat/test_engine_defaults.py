@@ -121,7 +121,7 @@ def check_engines_stay(planned, stored_case, *, must_have_changed):
                 assert unit.digest != running[old.id], "the case must be one that has changed"
             assert unit.accepts(running[old.id])
             assert unit.ports == old.ports
-        before = restore_plan(plan.as_json_values())
+        before = restore_plan(plan.model_dump(mode="json"))
 
 
 def test_ports_stay_after_a_full_restart_and_only_a_new_node_gets_others(version, stored):

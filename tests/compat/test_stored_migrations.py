@@ -1,4 +1,4 @@
-"""The migrations of plans and of what units were started with, on the files of every release."""
+"""The migrations of plans, of what units were started with, and of inventories, on the files of every release."""
 
 import json
 
@@ -6,10 +6,14 @@ import pytest
 
 from kvtierd.base.migrations import migrate_plan, migrate_unit
 from kvtierd.base.state_formats import PLAN
+from kvtierd.errors import KvtierError
 from kvtierd.node.host_setup import load_stored_plan, save_plan
+from kvtierd.node.planning.inputs import read_inventory
 from kvtierd.node.stores.applied_settings import AppliedSettings
 from kvtierd.node.stores.plan import migrate_with_plan, restore_plan
-from kvtierd.plan.model import UnitSpec
+from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.model import NodePlan, UnitSpec
+from kvtierd.rollout.revision import pool_id
 from kvtierd.settings import load_settings
 from kvtierd.units.reconcile.started_specs import StartedSpecs
 from tests.compat.stored_sample import open_sample
@@ -130,3 +134,57 @@ def test_the_start_leaves_a_damaged_file_to_its_reader(node):
     file.write_text('{"id": 1}')
     migrate_with_plan(node / "state", node / "run")
     assert file.read_text() == '{"id": 1}'
+
+
+def test_a_pool_has_the_hash_that_0_6_0_has_stored_in_its_revisions():
+    assert pool_id(NodePlan(node="a", series="A3")) == "af7adf9573a439127e5be22a"
+
+
+@pytest.mark.parametrize(
+    ("release", "kinds"),
+    [
+        ("0.1.0", {}),
+        ("0.2.0", {}),
+        ("0.3.0", {"full": "full", "hybrid": "window"}),
+        ("0.4.0", {"full": "full", "hybrid": "window"}),
+        ("0.5.0", {"full": "full", "hybrid": "recurrent"}),
+        ("0.6.0", {"full": "full", "hybrid": "recurrent"}),
+    ],
+)
+def test_an_inventory_tells_its_faults_and_models_in_fields(release, kinds, tmp_path):
+    inventory = read_inventory(open_sample(f"{SAMPLES[release]}/kept", tmp_path) / "inventory.json")
+    assert inventory.npu_problems == ("npu-smi info: exit 1",)
+    assert [install.interpreter_fault for install in inventory.memcache] == ["failed"]
+    assert {path.rpartition("/")[2]: cache.kind for path, cache in inventory.model_caches.items()} == kinds
+    assert Inventory.from_stored(inventory.model_dump(mode="json")) == inventory
+
+
+@pytest.fixture
+def inventory_of_0_2_0(tmp_path):
+    return read(open_sample("cd3b8ac/kept", tmp_path) / "inventory.json")
+
+
+@pytest.mark.parametrize(
+    ("problem", "fault"),
+    [
+        ("the interpreter /opt/python no answer within 5.0 s, killed", "timeout"),
+        ("memcache_hybrid not installed in /opt/python", None),
+        (None, None),
+    ],
+)
+def test_the_words_of_an_interpreter_s_problem_become_its_fault(inventory_of_0_2_0, problem, fault):
+    inventory_of_0_2_0["memcache"][0]["problem"] = problem
+    assert Inventory.from_stored(inventory_of_0_2_0).memcache[0].interpreter_fault == fault
+
+
+def test_a_hybrid_model_keeps_the_kind_that_its_name_suggests(inventory_of_0_2_0):
+    inventory = Inventory.from_stored(inventory_of_0_2_0 | {"hybrid_models": {"/m/DeepSeek-V4": True}})
+    assert inventory.model_caches["/m/DeepSeek-V4"].kind == "compressed"
+
+
+@pytest.mark.parametrize("field", ["problems", "memcache", "hybrid_models"])
+def test_a_wrong_field_of_an_inventory_is_named(inventory_of_0_2_0, field, tmp_path):
+    (tmp_path / "wrong.json").write_text(json.dumps(inventory_of_0_2_0 | {field: 1}))
+    with pytest.raises(KvtierError) as refused:
+        read_inventory(tmp_path / "wrong.json")
+    assert (refused.value.stable_code, field in refused.value.why) == ("inventory.invalid", True)

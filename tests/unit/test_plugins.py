@@ -11,7 +11,7 @@ from kvtierd.doctor.registry import all_checks, built_in_checks
 from kvtierd.errors import PluginError
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.hookspecs import ENTRY_POINT_GROUP, hookimpl
-from kvtierd.plugins import DRIVER_MEMBERS, load_plugins
+from kvtierd.plugins import load_plugins
 from tests.support.mentions import Mentions
 
 
@@ -120,30 +120,19 @@ def test_a_plugin_that_hangs_is_named_and_costs_one_thread(plugin, monkeypatch):
 
 def test_a_driver_of_an_older_api_works_with_a_warning(plugin, monkeypatch):
     monkeypatch.setattr("kvtierd.plugins.API_VERSION", 2)
-    monkeypatch.setattr("kvtierd.plugins.MEMBERS_SINCE", {"novelty": 2})
-    monkeypatch.setattr("kvtierd.plugins.DRIVER_MEMBERS", (*DRIVER_MEMBERS, "novelty"))
 
     class Current(Driver):
         api_version = 2
-        novelty = True
-
-    class Lacking(Driver):
-        api_version = 2
 
     found = load_plugins(
-        [
-            plugin("current", lambda: [Current("current")]),
-            plugin("lacking", lambda: [Lacking("lacking")]),
-            plugin("old", lambda: [Driver("old")]),
-        ]
+        [plugin("current", lambda: [Current("current")]), plugin("old", lambda: [Driver("old")])]
     )
     by_name = {p.name: p for p in found.plugins}
     assert list(found.drivers) == ["current", "old"]
     assert by_name["current"].warnings == ()
-    assert by_name["lacking"].problem == Mentions("'lacking'", "novelty")
     assert by_name["old"].problem == ""
     (told,) = by_name["old"].warnings
-    assert told == Mentions("'old'", "API 1", "novelty", "has 2")
+    assert told == Mentions("'old'", "API 1", "has 2")
 
 
 def test_a_plugin_that_cannot_be_imported_is_named():

@@ -142,16 +142,28 @@ def _split_arguments(words: Iterable[str]) -> Iterator[tuple[str, str, str]]:
     """Yields for each word the names with which it begins, the name that its value is judged by, and that value."""
     option = ""
     for word in words:
-        head, _, value = word.partition("=")
-        if head.startswith("-") and (head == "--" or is_plain_name(head)):
-            option = head
-        elif word not in _SUBCOMMANDS:
+        before_equals, _, after_equals = word.partition("=")
+        if _is_option(before_equals):
+            option = before_equals
+            value = after_equals
+        elif word in _SUBCOMMANDS:
+            value = ""
+        else:
             value = word
-        name = option
-        variable, _, assigned = value.partition("=")
-        if option in _VARIABLE_OPTIONS and is_plain_name(variable):
-            name, value = variable, assigned
+        name, value = _resolve_variable(option, value)
         yield word.removesuffix(value), name, value
+
+
+def _is_option(word: str) -> bool:
+    return word == "--" or (word.startswith("-") and is_plain_name(word))
+
+
+def _resolve_variable(option: str, value: str) -> tuple[str, str]:
+    """Returns the variable and its value if the option sets one, as ``-e NAME=VALUE`` does; else both unchanged."""
+    variable, _, assigned = value.partition("=")
+    if option in _VARIABLE_OPTIONS and is_plain_name(variable):
+        return variable, assigned
+    return option, value
 
 
 def _parse_json_table(value: object) -> object:

@@ -6,6 +6,7 @@ too much.
 
 from __future__ import annotations
 
+import itertools
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -59,6 +60,34 @@ class Redactor:
 
 redact: Final = Redactor()
 """A redactor that goes by patterns only."""
+
+
+class SecretIndex:
+    """Finds which of many secrets a text holds, where a ``Redactor`` would mask them, in time linear in the text."""
+
+    def __init__(self, secrets: Iterable[str]) -> None:
+        self._secrets_by_form: dict[str, set[str]] = {}
+        for secret in secrets:
+            for form in _written_forms(secret):
+                self._secrets_by_form.setdefault(form, set()).add(secret)
+        self._lengths_by_head: dict[str, set[int]] = {}
+        for form in self._secrets_by_form:
+            self._lengths_by_head.setdefault(form[:MIN_KNOWN_CHARS], set()).add(len(form))
+        self._head_lengths = {len(head) for head in self._lengths_by_head}
+
+    def find_in(self, text: str) -> set[str]:
+        """Returns the secrets that occur in the text, also those that overlap."""
+        found: set[str] = set()
+        for form in self._secrets_by_form.keys() & self._list_candidates(text):
+            if len(form) >= MIN_KNOWN_CHARS or re.search(_pattern_of_known(form), text):
+                found |= self._secrets_by_form[form]
+        return found
+
+    def _list_candidates(self, text: str) -> Iterator[str]:
+        """Yields the parts of the text that have the first characters and the length of a secret's form."""
+        for start, head_length in itertools.product(range(len(text)), self._head_lengths):
+            for length in self._lengths_by_head.get(text[start : start + head_length], ()):
+                yield text[start : start + length]
 
 
 def _written_forms(secret: str) -> Iterator[str]:

@@ -146,7 +146,7 @@ class NodeVerbs:
         """Returns the plan in force as JSON, with secrets redacted. Raises ``PlanError`` if there is none."""
         if self._node.plan is None:
             raise PlanError("no plan is in force", hint="kvtierctl status says why", code="plan.none")
-        values = self._node.plan.shown().as_json_values()
+        values = self._node.plan.shown().model_dump(mode="json")
         return pb.GetPlanReply(plan_json=json.dumps(values))
 
     @verb("Reload")

@@ -90,7 +90,7 @@ class AdmittedParties:
 
     async def _look_up(self, plan: NodePlan) -> None:
         node = self._node
-        # A unit that runs with older settings has their user.
+        # A unit that runs with replaced settings has their user.
         specs = [*plan.units, *map(node.supervisor.running_spec, plan.units)]
         users = {spec.user for spec in specs if spec.user}
         self.accounts = await asyncio.to_thread(

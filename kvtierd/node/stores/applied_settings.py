@@ -113,7 +113,7 @@ class AppliedSettings:
         changed_units: Collection[str],
         at_unix_seconds: float,
     ) -> None:
-        """Records in memory that ``new`` is in force, what it changed, and which units have older settings.
+        """Records in memory that ``new`` is in force, what it changed, and which units have replaced settings.
 
         Call ``save`` afterwards.
 

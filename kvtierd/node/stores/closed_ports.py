@@ -25,7 +25,7 @@ class FilterRecord(Record):
     """The stored file.
 
     Attributes:
-        ports: Those that were last closed. A unit with older settings keeps its own.
+        ports: Those that were last closed. A unit with replaced settings keeps its own.
         open_runs: By unit, the instance of an engine that ran before this node had a filter, and keeps its clients.
         containers: By unit.
         peers: By node, what it last said.

@@ -79,7 +79,7 @@ class _StoredProofs(Record):
 
 
 class HitProofs:
-    """The records by unit. A run that an earlier release has started has none."""
+    """The records by unit."""
 
     def __init__(self, state_dir: Path, warn: Callable[[str], object] = lambda _: None) -> None:
         self._file = StateFile(state_dir / HIT_PROOFS.name, HIT_PROOFS, warn)

@@ -11,6 +11,7 @@ from kvtierd.plan.engines.launch import note_driver_fault
 from kvtierd.plan.environment import ascend_env, memcache_env, merge_env, split_references
 from kvtierd.plan.inventory import Inventory, MemcacheInstall
 from kvtierd.plan.network.addresses import reachable_address
+from kvtierd.plan.network.closed_ports import gateway_nodes, is_for_gateway
 from kvtierd.plan.node_context import NodeContext
 from kvtierd.plan.pool.conf_files import MemcacheConf
 from kvtierd.settings import EngineSettings
@@ -80,15 +81,15 @@ def _earlier_ports(node: NodeContext) -> dict[str, dict[str, int]]:
 def _gateway_host(node: NodeContext, engine: EngineSettings) -> str | None:
     """Returns the listen address of this node's gateway; ``None`` if none here serves the engine's model."""
     gateway = node.settings.gateway
-    if gateway is None or node.name not in (gateway.nodes or (node.name,)):
+    if gateway is None or node.name not in gateway_nodes(node.settings, node.name):
         return None
-    return gateway.host if gateway.model in {None, engine.model} else None
+    return gateway.host if is_for_gateway(node.settings, engine) else None
 
 
 def _routes_to_ranks(node: NodeContext, engine: EngineSettings) -> bool:
     """Returns whether a gateway, on any node, is to choose among the engine's data-parallel ranks."""
     gateway = node.settings.gateway
-    return gateway is not None and gateway.route_to_ranks and gateway.model in {None, engine.model}
+    return gateway is not None and gateway.route_to_ranks and is_for_gateway(node.settings, engine)
 
 
 def _first_prefill(node: NodeContext, plugin: str) -> PrefillEngine | None:

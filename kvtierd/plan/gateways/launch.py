@@ -29,7 +29,7 @@ from kvtierd.plan.network.addresses import (
     local_address,
     node_address,
 )
-from kvtierd.plan.network.closed_ports import remote_gateways
+from kvtierd.plan.network.closed_ports import gateway_nodes, is_for_gateway, remote_gateways
 from kvtierd.plan.node_context import NodeContext
 from kvtierd.plan.units import FATAL_EXITS, engine_id, gateway_id
 from kvtierd.settings import GatewaySettings, Settings
@@ -170,9 +170,9 @@ def _plan_workers(
     Adds refusals for an unclear model and for a worker whose API key the gateway lacks. Adds notes for a missing role
     or handover, other weights, and an engine that remote gateways cannot reach.
     """
-    nodes = settings.nodes or tuple(p.name for p in node.settings.cluster.nodes) or (node.name,)
+    nodes = gateway_nodes(node.settings, node.name)
     model = _resolve_gateway_model(node, settings, served)
-    roles = {e.role for e in node.settings.engine if settings.model in {None, e.model}}
+    roles = {e.role for e in node.settings.engine if is_for_gateway(node.settings, e)}
     disaggregated = bool(roles - {"both"})
     # If one half of the pair is missing, the gateway falls back on the engines of role both, if there are any.
     missing = {"prefill", "decode"} - roles

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from kvtierd.base.foreign import describe_exception
 from kvtierd.plan.engines.launch import PlannedEngine
 from kvtierd.plan.model import EngineTalk
+from kvtierd.plan.network.closed_ports import is_for_gateway
 from kvtierd.plan.node_context import NodeContext
 from kvtierd.settings import EngineSettings, GatewaySettings
 
@@ -35,7 +36,7 @@ def plan_served_models(
 
     An alias that two models claim, or that is a model's own name, is left out with a note.
     """
-    engines = [e for e in node.settings.engine if gateway.model in {None, e.model}]
+    engines = [e for e in node.settings.engine if is_for_gateway(node.settings, e)]
     all_names = {e.name: names for e in engines if (names := _resolve_served_names(node, e, local))}
     models_by_main_name: dict[str, collections.Counter[str]] = collections.defaultdict(collections.Counter)
     main_names_by_name: dict[str, set[str]] = collections.defaultdict(set)

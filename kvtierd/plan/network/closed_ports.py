@@ -46,25 +46,32 @@ class PortFacts(Record):
     ports: tuple[ClosedPort, ...] = ()
 
 
+def gateway_nodes(settings: Settings, node: str) -> tuple[str, ...]:
+    """Returns the nodes that run a gateway: those that ``[gateway]`` names, or else all. ``node`` is this one."""
+    if settings.gateway is None:
+        return ()
+    all_nodes = tuple(peer.name for peer in settings.cluster.nodes) or (node,)
+    return settings.gateway.nodes or all_nodes
+
+
 def remote_gateways(settings: Settings, node: str) -> list[str]:
     """Returns the nodes whose gateways reach this node's engines over the network."""
-    if settings.gateway is None or is_loopback(node_address(settings.cluster, node)):
+    if is_loopback(node_address(settings.cluster, node)):
         return []
-    nodes = settings.gateway.nodes or [peer.name for peer in settings.cluster.nodes]
-    return [name for name in nodes if name != node]
+    return [name for name in gateway_nodes(settings, node) if name != node]
+
+
+def is_for_gateway(settings: Settings, engine: EngineSettings) -> bool:
+    """Returns whether there is a gateway, and it takes the engine's model."""
+    return settings.gateway is not None and settings.gateway.model in {None, engine.model}
 
 
 def engines_for_peers(settings: Settings, node: str) -> list[EngineSettings]:
     """Returns the node's engines that have no ``host`` and that a gateway on another node may want."""
-    if settings.gateway is None or not remote_gateways(settings, node):
+    if not remote_gateways(settings, node):
         return []
-    return [
-        engine
-        for engine in settings.engine
-        if not engine.has_host
-        and settings.gateway.model in {None, engine.model}
-        and node in (engine.nodes or (node,))
-    ]
+    local_engines = [engine for engine in settings.engine if not engine.nodes or node in engine.nodes]
+    return [engine for engine in local_engines if not engine.has_host and is_for_gateway(settings, engine)]
 
 
 def wildcard_for(settings: Settings, node: str) -> str:

@@ -207,10 +207,10 @@ class MemcacheConf:
             },
             "control_socket": f"{self.settings.paths.runtime}/endpoint.sock",
             "state_file": f"{self.settings.paths.runtime}/endpoint-state.json",
-            # No endpoint after 0.6.0 reads it. Without it the file would differ from that of every older one that runs.
+            # It has no effect, but is part of a running endpoint's digest.
             "purge_on_unclean": True,
         }
-        if not self.settings.pool.reuse_gate:  # only then, since an endpoint before 0.4.0 refuses the key
+        if not self.settings.pool.reuse_gate:  # only then, since the file is part of the endpoint's digest
             config["reuse_gate"] = False
         if self.settings.cluster.mode != "standalone":
             # This also replaces target and state_file.

@@ -221,7 +221,7 @@ def plan_hugepages(
     page_bytes = pool.hugepage_size or inventory.default_hugepage_size_bytes or 2 * MIB
     needed = needs_hugepages(series, planned.protocol)
     if maps_only_hugepages(version, planned):
-        # Releases before 0.4 reserved none here, so a pool that worked under them has the operator's pages.
+        # A pool that has worked without reserved pages has the operator's.
         leaves_pages_alone = pool.hugepages == "off" or (earlier is not None and not earlier.pages)
         host_bytes = sum(p.total_pages * p.page_size_bytes for p in inventory.hugepages)
         needed = not leaves_pages_alone or host_bytes < total_pool_bytes(planned)

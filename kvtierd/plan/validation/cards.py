@@ -64,16 +64,18 @@ def with_card_remarks(
         return plan
     npus = inventory.npus
     units = []
+    noted_faults: set[str] = set()
     notes = [Note(code="card.unknown", message=text) for text in inventory.npu_problems]
     for unit in plan.units:
         faults = start_faults(unit, settings, npus, inventory.npu_processes, owned_pids, owned_pids)
         waits = waits_for_cards(unit, settings)
         outcome = "waits" if waits else "starts all the same (wait_for_cards = false)"
         notes += [Note(code="card.unfit", message=f"{unit.id} {outcome}: {fault}") for fault in faults]
+        noted_faults.update(faults)
         units.append(unit.model_copy(update={"blocked": "; ".join(faults)}) if faults and waits else unit)
     for npu in npus:
         for fault in (health_fault(npu), owner_fault(npu, owned_pids)):
-            if fault and not any(fault in note.message for note in notes):
+            if fault and fault not in noted_faults:
                 notes.append(Note(code="card.unfit", message=fault))
     refusals = [] if settings.node.device_share else _collision_refusals(plan, npus)
     refusals += renumbered_card_refusals(plan, npus)

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvtierd.base.secrets.redact import MASK, Redactor, secrets_in
+from kvtierd.base.secrets.redact import MASK, Redactor, SecretIndex, secrets_in
 
 pytestmark = pytest.mark.slow
 
@@ -240,3 +240,21 @@ def test_no_text_takes_it_long(piece):
     started = time.process_time()
     redact(piece * (200_000 // len(piece)))
     assert time.process_time() - started < 5
+
+
+@pytest.mark.parametrize(
+    ("text", "found"),
+    [
+        ("--key=s3cret-and-more", {"s3cret", "s3cret-and-more", "cret-and"}),
+        ("s3cre", set()),
+        ("pin", {"pin"}),
+        ("--code=pin", {"pin"}),
+        ("spinning pin", set()),
+        ('{"a": "say \\"sesame\\""}', {'say "sesame"'}),
+        ("login as hunter22", {"redis://bob:hunter22@db"}),
+    ],
+)
+def test_an_index_finds_each_secret_that_a_redactor_would_mask(text, found):
+    secrets = {"s3cret", "s3cret-and-more", "cret-and", "pin", 'say "sesame"', "redis://bob:hunter22@db", " "}
+    assert SecretIndex(secrets).find_in(text) == found
+    assert {secret for secret in secrets if Redactor([secret]).finds_known(text)} == found

@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -10,7 +9,7 @@ import pytest
 from kvtierd.errors import HostError
 from kvtierd.host.inventory import read_npus, take_inventory
 from kvtierd.host.view import CommandResult, HostView
-from kvtierd.plan.inventory import Inventory, MemcacheInstall
+from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.series import detect_series
 from tests.support.mentions import Mentions
 from tests.support.recorded_runner import RecordedRunner
@@ -161,22 +160,3 @@ def test_recorded_inventories_are_valid_and_coherent(path: Path) -> None:
 def test_recorded_series(name: str, series: str | None) -> None:
     inventory = Inventory.model_validate_json((FIXTURES / "inventory" / f"{name}.json").read_text())
     assert detect_series(inventory.npus).series == series
-
-
-def test_a_file_of_an_earlier_release_keeps_its_problems_with_npus() -> None:
-    problems = ["npu-smi info: exit 1", "listening ports: no answer"]
-    stored = {"hostname": "a", "memory_total_bytes": 2, "memory_available_bytes": 1, "problems": problems}
-    assert Inventory.model_validate_json(json.dumps(stored)).npu_problems == ("npu-smi info: exit 1",)
-
-
-@pytest.mark.parametrize(
-    ("problem", "fault"),
-    [
-        ("the interpreter /opt/python no answer within 5.0 s, killed", "timeout"),
-        ("the interpreter /opt/python exit 1", "failed"),
-        ("memcache_hybrid not installed in /opt/python", None),
-    ],
-)
-def test_a_file_of_an_earlier_release_keeps_the_fault_of_its_interpreter(problem, fault) -> None:
-    stored = json.dumps({"runtime": "wheel", "python": "/opt/python", "problem": problem})
-    assert MemcacheInstall.model_validate_json(stored).interpreter_fault == fault

@@ -37,7 +37,7 @@ def machine(name="a2-8cards", *, memcache="1.3.0", in_images="1.3.0", driver=Non
 
 
 def stored(made):
-    return NodePlan.from_stored(made.as_json_values())
+    return NodePlan.from_stored(made.model_dump(mode="json"))
 
 
 def test_an_old_driver_is_refused_only_for_sdma_with_1_3_0():

@@ -37,8 +37,7 @@ def test_a_gateway_changes_no_other_unit_and_waits_for_none():
     assert with_one.units[:-1] == without.units
     assert with_one.unit(GATEWAY).after == ()
     assert {port.address for port in with_one.ports if port.unit == GATEWAY} == {"127.0.0.1"}
-    assert "gateway" not in without.model_dump_json()
-    assert "restarts_in_place" not in without.model_dump_json()
+    assert without.gateway is None
 
 
 def test_only_its_own_settings_restart_it():

@@ -615,6 +615,7 @@ def test_memcache_that_is_not_there_is_refused_with_the_command():
     ("found", "pip_commands"),
     [
         ({"problem": "the interpreter /a/python is not installed", "interpreter_fault": "missing"}, 0),
+        ({}, 1),
         ({"problem": "memcache_hybrid not installed; run: /a/python -m pip install memcache-hybrid"}, 1),
     ],
 )
@@ -622,7 +623,7 @@ def test_only_an_interpreter_that_runs_is_to_run_pip_and_that_is_said_once(found
     install = MemcacheInstall(runtime="wheel", python="/a/python", **found)
     inventory = host("a2-2cards").model_copy(update={"memcache": (install,)})
     (refusal,) = plan(configured(meta={"python": "/a/python"}), inventory).refusals
-    assert (refusal.message.count("-m pip"), refusal.hint.count("-m pip")) == (0, pip_commands)
+    assert (refusal.message + refusal.hint).count("-m pip") == pip_commands
     assert "[meta] python" in refusal.hint
 
 
