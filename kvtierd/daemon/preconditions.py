@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from kvtierd.base.clock import unix_seconds
+from kvtierd.base.problems import Problem
 from kvtierd.checks import COMMAND_SECONDS, CannotTellError, CheckContext
 from kvtierd.doctor.registry import blocking_checks
 from kvtierd.doctor.start_checks import StartChecks
@@ -63,9 +64,9 @@ class StartPreconditions:
         # The instance of the MetaService that last passed ``check_meta``.
         self._meta_verified: str | None = None
 
-    def problems(self) -> list[str]:
+    def problems(self) -> list[Problem | str]:
         """Returns the problems that the watch of the cards and doctor's checks have found."""
-        return self.cards.problems() + self.start_checks.problems()
+        return [*self.cards.problems(), *self.start_checks.problems()]
 
     def is_blocked(self, view: UnitView) -> bool:
         """Whether a start waits for an operator: for a held port, a holder's hugepages or a failed start check."""

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from kvtierd.base.accounts import file_owner
 from kvtierd.base.clock import unix_seconds
 from kvtierd.base.events import Severity
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.tasks import suppress_and_log, write_in_thread
 from kvtierd.base.wording import pluralize
@@ -33,7 +34,7 @@ from kvtierd.node.host_setup import (
     save_plan,
     sync_files,
 )
-from kvtierd.node.joining.cluster_entry import ClusterEntry
+from kvtierd.node.joining.cluster_entry import ClusterEntry, describe_join_refusal
 from kvtierd.node.joining.witness import is_witness
 from kvtierd.node.planning.inputs import prepare_emulation
 from kvtierd.node.planning.writable_programs import OPEN_PROGRAM, writable_program_warnings
@@ -51,6 +52,20 @@ from kvtierd.settings.load import InvalidSettingsError
 from kvtierd.units.unit_state import UnitState
 
 ChangeRefusals = Callable[[Settings, Inventory, NodePlan, NodePlan | None], Awaitable[list[Refusal]]]
+
+REFUSED = ProblemKind(
+    "plan.refused", "No plan can be made from the settings, so the last one stays in force."
+)
+NEEDS_APPLY = ProblemKind(
+    "plan.needs-apply", "The settings need restarts, which only `kvtierctl apply` begins."
+)
+
+
+def _describe_plan_error(error: KvtierError) -> Problem:
+    if isinstance(error, ClusterError):
+        return describe_join_refusal(error)
+    kind = NEEDS_APPLY if error.stable_code == NEEDS_APPLY.code else REFUSED
+    return kind(error.message, hint=error.hint or "correct that, then run kvtierctl apply")
 
 
 class SettingsApplier:
@@ -253,16 +268,15 @@ class SettingsApplier:
             # The fallback's own problem names the mistake.
             is_shown = self.node.fallback is not None and isinstance(error, InvalidSettingsError)
             if not is_shown:
-                cause = error.message_with_reason() if isinstance(error, ClusterError) else error.message
-                problem = "; ".join(filter(None, (cause, error.hint)))
-                self.record_failure(problem, needs_apply=error.stable_code == "plan.needs-apply")
+                self.record_failure(_describe_plan_error(error))
             raise
-        self.node.plan_problem = ""
+        self.node.plan_problem = None
 
-    def record_failure(self, problem: str, *, needs_apply: bool = False) -> None:
+    def record_failure(self, problem: Problem) -> None:
         """Sets the node's plan problem and, until a plan is accepted, the state ``REFUSED`` or ``NEEDS_APPLY``."""
         self.node.plan_problem = problem
         if not self.has_accepted_plan:
+            needs_apply = problem.code == NEEDS_APPLY.code
             self.node.plan_state = PlanState.NEEDS_APPLY if needs_apply else PlanState.REFUSED
 
     async def _check_and_apply(self, new: CandidatePlan, *, restart_changed: bool) -> pb.ReloadReply:

@@ -10,6 +10,7 @@ import dataclasses
 from collections.abc import Callable, Iterable, Sequence
 
 from kvtierd.base.clock import unix_seconds
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job
 from kvtierd.host.inventory import read_npus
 from kvtierd.host.npu.card_owners import has_ended
@@ -33,6 +34,9 @@ FIRST_ANSWER_WAIT_SECONDS = 5.0
 FREEING_SECONDS = 120.0  # how long the driver may take to free the HBM of an engine that has ended
 _WAITS_FOR_NPU_SMI = "waits for npu-smi"
 _WAIT_HINT = "it starts by itself when that is over, or with wait_for_cards = false"
+CARD_UNFIT = ProblemKind("card.unfit", "A unit cannot start, since one of its cards is busy or unhealthy.")
+CARD_UNHEALTHY = ProblemKind("card.unhealthy", "A card has the health Alarm or Critical.")
+CARDS_UNKNOWN = ProblemKind("card.unknown", "npu-smi fails, so the state of the cards is not known.")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -72,7 +76,7 @@ class CardPrecondition:
         self._reading: _CardReading | None = None
         self._job = Job("cards before starts")
         self._asked_at: dict[str, tuple[str | None, float]] = {}  # unit -> its last run, and when
-        self._wait_reasons: dict[str, str] = {}
+        self._faults: dict[str, list[str]] = {}  # by unit, as last found
         self._ready_instances: dict[str, str | None] = {}  # unit -> its last run that became ready
         self._unhealthy: dict[int, str] = {}
         self._npu_smi_problem = ""
@@ -91,7 +95,7 @@ class CardPrecondition:
         """
         settings = self._node.settings
         plan = self._node.plan
-        self._wait_reasons.pop(spec.id, None)
+        self._faults.pop(spec.id, None)
         if (
             plan is None
             or plan.emulated
@@ -119,8 +123,8 @@ class CardPrecondition:
             return _WAITS_FOR_NPU_SMI if self._track_answer_wait(view, now) else None
         self._asked_at.pop(spec.id, None)
         if faults:
-            self._wait_reasons[spec.id] = f"{'; '.join(faults)}; {_WAIT_HINT}"
-        return self._wait_reasons.get(spec.id)
+            self._faults[spec.id] = faults
+        return self._wait_reason(spec.id)
 
     def record_ready(self, unit_id: str) -> None:
         """Records that the unit's current run has become ready, and so has got its HBM."""
@@ -137,17 +141,28 @@ class CardPrecondition:
         if watch.problem != self._observed_problem:
             self._observed_problem = self._npu_smi_problem = watch.problem
 
-    def problems(self) -> list[str]:
-        """Returns status lines for the units that wait for cards, for unhealthy cards, and for a failing npu-smi."""
-        waiting = {
-            v.id: v.reason for v in self._node.supervisor.views() if v.reason == self._wait_reasons.get(v.id)
-        }
-        lines = [f"{unit} cannot start: {reason}" for unit, reason in waiting.items()]
-        lines += [fault for fault in self._unhealthy.values() if not any(fault in line for line in lines)]
+    def problems(self) -> list[Problem]:
+        """Returns the units that wait for cards, the other unhealthy cards, and a failing npu-smi."""
+        problems = []
+        told_faults: set[str] = set()
+        for view in self._node.supervisor.views():
+            # The supervisor shows the reason only while this precondition is the one that blocks.
+            if view.id in self._faults and view.reason == self._wait_reason(view.id):
+                faults = self._faults[view.id]
+                told_faults.update(faults)
+                message = f"{view.id} cannot start"
+                problems.append(CARD_UNFIT(message, cause="; ".join(faults), hint=_WAIT_HINT, unit=view.id))
+        for device, fault in self._unhealthy.items():
+            if fault not in told_faults:
+                problems.append(CARD_UNHEALTHY(fault, hint="reset or replace the card", subject=str(device)))
         plan = self._node.plan
         if self._npu_smi_problem and plan is not None and not plan.emulated:
-            lines.append(self._npu_smi_problem)
-        return lines
+            problems.append(CARDS_UNKNOWN(self._npu_smi_problem, hint="kvtierctl doctor checks the driver"))
+        return problems
+
+    def _wait_reason(self, unit_id: str) -> str | None:
+        faults = self._faults.get(unit_id)
+        return "; ".join([*faults, _WAIT_HINT]) if faults else None
 
     async def close(self) -> None:
         """Cancels a reading in progress."""

@@ -10,6 +10,7 @@ from pathlib import Path
 from kvtierd.base.accounts import Account, file_owner
 from kvtierd.base.files import is_file_up_to_date, write_atomic
 from kvtierd.base.openat import chown_to_user, make_directory, stat_components
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.secrets.files import existing_secret, new_secret
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import HUGEPAGES, PLAN
@@ -26,6 +27,8 @@ from kvtierd.plan.model import SECRET_MARK, FileSpec, HugepagePlan, NodePlan
 from kvtierd.settings import Settings
 from kvtierd.settings.sources import DROP_IN_DIRECTORY, drop_ins
 
+HUGEPAGES_SHORT = ProblemKind("hugepages.short", "The pool's hugepages could not be reserved.")
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class HugepageState:
@@ -33,6 +36,11 @@ class HugepageState:
 
     got_pages: int | None = None
     problem: str = ""
+
+    def problems(self) -> list[Problem]:
+        """Returns the shortage, if there is one, without the details of each NUMA node."""
+        hint = "free memory or lower [pool] dram, then run kvtierctl reload"
+        return [HUGEPAGES_SHORT(self.problem.splitlines()[0], hint=hint)] if self.problem else []
 
 
 async def check_host(settings: Settings, plan: NodePlan) -> None:

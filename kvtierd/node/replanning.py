@@ -13,6 +13,7 @@ import structlog
 
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.events import NO_PLAN_EVENT
+from kvtierd.base.problems import ProblemKind
 from kvtierd.base.system_calls import system_call
 from kvtierd.base.tasks import sleep_to_tick, survive_errors
 from kvtierd.errors import KvtierError
@@ -33,6 +34,9 @@ _CARD = re.compile(r"davinci[0-9]")
 def card_devices() -> frozenset[str]:
     """Returns the names of the cards' device files in /dev, which is much cheaper than asking npu-smi."""
     return frozenset(filter(_CARD.match, os.listdir("/dev")))  # noqa: PTH208 (a Path for each costs more)
+
+
+PLANNING_FAILED = ProblemKind("plan.failed", "Planning has failed with an internal error.")
 
 
 class Replanner:
@@ -135,8 +139,13 @@ class Replanner:
             self._report_error_once(error.stable_code, error.message)
         except Exception as error:
             log.exception("plan.failed")
-            self._applier.record_failure(f"internal error while planning: {type(error).__name__}: {error}")
-            self._report_error_once(type(error).__name__, node.plan_problem)
+            problem = PLANNING_FAILED(
+                "internal error while planning",
+                cause=f"{type(error).__name__}: {error}",
+                hint="kvtierd's log has the traceback; please report it",
+            )
+            self._applier.record_failure(problem)
+            self._report_error_once(type(error).__name__, problem.text)
         if self._applier.seen_dies is not None and not self._has_too_few_dies():
             self._wait_until = 0.0  # an npu-smi that fails later blocks no start
         self._due_at = self._now() + self._delay_seconds

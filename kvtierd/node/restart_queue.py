@@ -34,7 +34,6 @@ class WaitReason(enum.Enum):
 
     READING = enum.auto()  # kvtierd has yet to find out what the restart changes
     TURN = enum.auto()  # another restart or start, which ends by itself
-    EARLIER_RELEASE = enum.auto()  # it has the turn, and needs that of nodes before 0.5.0 too
     OBSTACLE = enum.auto()  # something that may need an operator
     HALT = enum.auto()  # its change has failed
     RETRY = enum.auto()  # it is halted, but the unit that has failed tries again
@@ -202,7 +201,7 @@ class RestartQueue:
 
     def is_awaiting_turn(self) -> bool:
         """Returns whether a request waits for another restart or start, on any node."""
-        reasons = {WaitReason.TURN, WaitReason.EARLIER_RELEASE, WaitReason.RETRY}
+        reasons = {WaitReason.TURN, WaitReason.RETRY}
         return any(r.waits_for in reasons for r in self.requests)
 
     def halted_requests(self) -> list[Restart]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.tasks import Job, suppress_and_log
 from kvtierd.errors import KvtierError
@@ -11,6 +12,13 @@ from kvtierd.node.state import Node
 from kvtierd.settings import Settings, load_settings
 from kvtierd.settings.load import InvalidSettingsError
 from kvtierd.settings.runtime_dir import settings_fingerprint
+
+NOT_IN_FORCE = ProblemKind(
+    "settings.not-in-force", "The settings are not valid, so the node runs its last good ones."
+)
+VALID_AGAIN = ProblemKind(
+    "settings.valid-again", "The settings are valid again, but the node still runs its last good ones."
+)
 
 
 class SettingsWatch:
@@ -23,18 +31,27 @@ class SettingsWatch:
         self._settings_on_disk: Settings | None = node.settings  # None: they are not valid
         self._mistake = node.fallback.mistake if node.fallback is not None else ""
 
-    def problems(self) -> list[str]:
-        """Returns a status line if the node runs its fallback settings, with the file's state and the ways out."""
+    @property
+    def problem(self) -> Problem | None:
+        """The problem that the node runs its fallback settings, with the file's state and the ways out."""
         fallback = self._node.fallback
         if fallback is None:
-            return []
+            return None
+        file = str(self._node.settings_file)
+        running = f"since its boot this node runs {fallback.description}"
         if not self._mistake:
-            state = f"{self._node.settings_file} is valid again, but not in force"
-            ways_out = "kvtierctl apply puts the file in force"
-        else:
-            state = f"the settings are not valid: {redact(self._mistake)}"
-            ways_out = f"{fallback.command} restores the file; or correct it and run kvtierctl apply"
-        return [f"{state}; since its boot this node runs {fallback.description}; {ways_out}"]
+            message = f"{file} is valid again, but not in force; {running}"
+            return VALID_AGAIN(message, hint="kvtierctl apply puts the file in force", subject=file)
+        return NOT_IN_FORCE(
+            "the settings are not valid",
+            cause=f"{redact(self._mistake)}; {running}",
+            hint=f"{fallback.command} restores the file; or correct it and run kvtierctl apply",
+            subject=file,
+        )
+
+    def problems(self) -> list[str]:
+        """Returns the line of ``problem``, if there is one."""
+        return [self.problem.text] if self.problem else []
 
     @property
     def note(self) -> str:
@@ -83,4 +100,4 @@ class SettingsWatch:
         self._settings_on_disk = written
         back_to_accepted = written != before and written == node.settings
         if node.plan_state.is_accepted and back_to_accepted:
-            node.plan_problem = ""  # the edit that was refused has been taken back
+            node.plan_problem = None  # the edit that was refused has been taken back

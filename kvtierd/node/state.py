@@ -9,6 +9,7 @@ from pathlib import Path
 
 from kvtierd.base.events import EventLog
 from kvtierd.base.files import write_atomic
+from kvtierd.base.problems import Problem
 from kvtierd.base.state_formats import L3_DETACHED
 from kvtierd.base.wording import unit_name
 from kvtierd.cluster.membership import Membership
@@ -82,7 +83,7 @@ class Node:
         plan: The plan in force, ``None`` until there is one.
         extend_plan: Returns a plan with the old units of the engines that await their rename.
         successors: The id of the new unit, by that of each such old one.
-        plan_problem: Why the last attempt to plan failed, or "".
+        plan_problem: Why the last attempt to plan failed, if it did.
         adjusted: The policy's adjustments to the settings, as in the plan in force.
         joined: By unit and instance id, the pool of the earlier plan under which each member has joined.
             ``SettingsApplier`` fills it from ``pool_members`` just before it replaces the plan.
@@ -110,7 +111,7 @@ class Node:
     extend_plan: Callable[[NodePlan], NodePlan] = lambda plan: plan
     successors: dict[str, str] = dataclasses.field(default_factory=dict)
     plan_state: PlanState = PlanState.NOT_TRIED
-    plan_problem: str = ""
+    plan_problem: Problem | None = None
     adjusted: Adjustments = NO_ADJUSTMENTS
     hugepages: HugepageState = dataclasses.field(default_factory=HugepageState)
     joined: dict[tuple[str, str | None], PoolPlan] = dataclasses.field(default_factory=dict)

@@ -12,6 +12,7 @@ from typing import Any, Final, Literal, Self
 
 from pydantic import Field, model_validator
 
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.secrets.redact import Redactor, secrets_in
 from kvtierd.plan.inventory import Record
 from kvtierd.plan.model_cache import PoolSupport
@@ -25,6 +26,8 @@ FailedLoad = Literal["recomputes", "fails-request", "ends-engine", "ignores", "u
 One that ignores the failure computes with whatever its memory held, so it can answer wrongly or save wrong blocks.
 """
 
+SSD_OFF: Final = ProblemKind("ssd.off", "The pool runs without one of its SSDs.")
+ENGINE_LEFT_OUT: Final = ProblemKind("engine.left-out", "An engine of the settings is not in the plan.")
 
 SECRET_MARK: Final = "<secret>"  # noqa: S105 - a placeholder
 """Placeholder in a file's content for a random token that exists only in the file on disk."""
@@ -520,11 +523,13 @@ class SsdPlan(Record):
         """Returns the active disks of one pool holder."""
         return tuple(disk for disk in self.disks if disk.unit == unit_id)
 
-    def problems(self) -> list[str]:
-        """Returns a message for each disk that is off."""
+    def problems(self) -> list[Problem]:
+        """Returns a problem for each disk that is off."""
+        hint = "kvtierctl plan checks the disk, and kvtierctl apply uses it again"
         return [
-            f"the pool runs without the SSD {disk.name}: {disk.off}; kvtierctl plan checks the disk, and kvtierctl"
-            " apply uses it again"
+            SSD_OFF(
+                f"the pool runs without the SSD {disk.name}", cause=disk.off, hint=hint, subject=disk.name
+            )
             for disk in self.disks
             if disk.off
         ]
@@ -701,6 +706,11 @@ class NodePlan(Record):
     def unit(self, unit_id: str) -> UnitSpec | None:
         """Returns the specification with this id, or ``None``."""
         return next((u for u in self.units if u.id == unit_id), None)
+
+    def left_out_problems(self) -> list[Problem]:
+        """Returns a problem for each engine that is left out."""
+        hint = "check its settings and kvtierctl plugins, then run kvtierctl reload"
+        return [ENGINE_LEFT_OUT(why, hint=hint, subject=name) for name, why in self.left_out.items()]
 
     def shown(self) -> Self:
         """Returns a copy that may leave the host: ``hidden_values`` and whatever looks like a secret are masked.

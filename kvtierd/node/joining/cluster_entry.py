@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.cluster.certificates.validation import resolve_node_name
 from kvtierd.cluster.preflight import check_certificates, check_host_is_node
 from kvtierd.errors import ClusterError, KvtierError, PlanError
@@ -21,6 +22,13 @@ from kvtierd.plan.units import ENDPOINT_ID
 from kvtierd.settings import Settings
 
 CHECK_SECONDS = 10.0
+CANNOT_JOIN = ProblemKind(
+    "cluster.cannot-join", "This node's name, address or certificate does not fit [cluster]."
+)
+
+
+def describe_join_refusal(error: KvtierError) -> Problem:
+    return CANNOT_JOIN(error.message_with_reason(), hint=error.hint or "kvtierctl doctor checks [cluster]")
 
 
 class ClusterEntry:
@@ -36,12 +44,16 @@ class ClusterEntry:
         self._refusal: KvtierError | None = None
         self._claimed_name = ""
 
-    def problems(self) -> list[str]:
-        """Returns a status line on why the node has not joined; none if its plan was refused for the same reason."""
+    def problems(self) -> list[Problem]:
+        """Returns why the node has not joined; none if its plan was refused for the same reason."""
         node = self._node
-        if self._refusal is None or not self.needs_to_join or self._refusal.message in node.plan_problem:
+        if self._refusal is None or not self.needs_to_join:
             return []
-        return [self._refusal.one_line()]
+        problem = describe_join_refusal(self._refusal)
+        # The planner itself refuses a node that is not among the peers.
+        is_no_peer = self._refusal.stable_code == "cluster.no-such-node"
+        is_told = problem == node.plan_problem or (is_no_peer and node.plan_problem is not None)
+        return [] if is_told else [problem]
 
     @property
     def needs_to_join(self) -> bool:

@@ -73,7 +73,7 @@ def describe_change(
     together = node.incompatible_members(plan) if settings.has_pool else []
     notes = pending_notes(plan.pool)
     notes += [note.message for note in plan.notes]
-    notes += plan.ssd.problems() if plan.ssd else ()
+    notes += [problem.text for problem in plan.ssd.problems()] if plan.ssd else ()
     return pb.ReloadReply(
         changed_settings=setting_messages(differences),
         new_units=changes.new_units,

@@ -64,7 +64,7 @@ async def test_plan_dry_run_and_apply_refuse_alike(applier, gateway, capsys, mis
             await attempt()
         assert (refused.value.stable_code, refused.value.message) == (code, Mentions(words))
     assert node.plan is in_force
-    assert node.plan_problem == Mentions(words, refused.value.hint)
+    assert node.plan_problem.text == Mentions(words, refused.value.hint)
     exit_code, messages = await asyncio.to_thread(planned_refusals, node.settings_file, capsys)
     assert (exit_code, Mentions(words) in messages) == (1, True)
 

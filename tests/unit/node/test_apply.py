@@ -98,7 +98,7 @@ async def test_a_refused_plan_leaves_all_as_it_was(
     assert "hush" not in str(raised.value)
     assert (on_disk(node), node.adjusted, node.plan) == (NO_ADJUSTMENTS, NO_ADJUSTMENTS, before)
     assert meta_conf(node) == conf
-    assert node.plan_problem == "", "the settings are as good as before"
+    assert node.plan_problem is None, "the settings are as good as before"
 
 
 async def test_it_is_on_disk_before_anything_is_done(
@@ -169,7 +169,7 @@ async def test_an_action_does_not_hide_what_is_wrong_with_the_settings(
     assert node.plan_problem == problems
     write_settings(node.settings_file, high=90)
     await applier.reload(False)
-    assert node.plan_problem == ""
+    assert node.plan_problem is None
 
 
 async def test_a_damaged_file_is_said_once_and_its_change_is_not_lost_by_the_next(
@@ -202,7 +202,7 @@ async def test_a_preview_changes_nothing_and_says_what_apply_then_does(
     node.settings_file.write_text("nonsense")
     with pytest.raises(KvtierError):
         await applier.preview()
-    assert node.plan_problem == ""
+    assert node.plan_problem is None
 
 
 async def test_the_pool_keeps_its_size_only_while_it_runs(node: Node, applier: SettingsApplier) -> None:

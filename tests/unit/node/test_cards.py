@@ -69,7 +69,9 @@ async def test_it_waits_while_the_card_is_bad_and_asks_at_intervals(lab):
     lab.card["health"] = "Critical"
     reason = await lab.answer()
     lab.node.supervisor.change(UNIT.id, reason=reason)
-    assert lab.gate.problems() == [f"{UNIT.id} cannot start: {reason}"]
+    assert [(p.code, p.text) for p in lab.gate.problems()] == [
+        ("card.unfit", f"{UNIT.id} cannot start: {reason}")
+    ]
     lab.card["health"] = "OK"
     assert "Critical" in await lab.answer(cards.FRESH_SECONDS - 1)
     assert await lab.answer(1) is None
@@ -124,5 +126,5 @@ async def test_a_card_that_fails_under_a_running_unit_is_reported_once(lab):
         lab.gate.observe(
             SimpleNamespace(at_seconds=at_seconds, npus=(NpuSnapshot(3, 3, health="Alarm"),), problem="")
         )
-    assert [line[:25] for line in lab.gate.problems()] == ["device 3 has health Alarm"]
+    assert [(p.code, p.subject) for p in lab.gate.problems()] == [("card.unhealthy", "3")]
     assert event_kinds(lab.node) == ["card.unhealthy"]

@@ -166,7 +166,7 @@ async def test_a_host_that_cannot_be_the_named_node_stays_outside_and_keeps_its_
     host.edit(node={"name": name})
     with socket.create_server((host.addresses.address(2), 5500)):  # the real b
         assert not await host.start(host.units)
-        assert cause in host.entry.problems()[0]
+        assert cause in host.entry.problems()[0].text
         with pytest.raises((ClusterError, PlanError), match=cause):
             await host.applier.reload(False)
     assert (host.set_aside(), host.node.name, host.endpoint_config()["node"]) == (set(), name, "a")
@@ -177,7 +177,7 @@ async def test_a_node_whose_place_is_not_free_yet_plans_and_joins_later(host):
     with socket.create_server((host.addresses.address(1), 5500)):
         assert not await host.start()
         await host.applier.reload(False)
-        assert "write the copy's own [node] name" in host.entry.problems()[0]
+        assert "write the copy's own [node] name" in host.entry.problems()[0].text
     assert await host.entry.admit() == "a"
     assert (host.entry.problems(), host.set_aside()) == ([], set())
 
@@ -233,7 +233,7 @@ async def test_a_mistake_is_refused_by_the_dry_run_by_apply_and_by_the_next_daem
     assert not await host.start(host.units)
     with raises_code(ClusterError, code):
         await host.applier.reload(False)
-    assert "kvtierctl rollback" in host.node.plan_problem
+    assert "kvtierctl rollback" in host.node.plan_problem.text
     assert (host.endpoint_config(), host.restarts(), host.set_aside()) == (before, [], set())
 
 
@@ -253,7 +253,7 @@ async def test_lost_certificates_keep_no_plan_from_being_made_after_a_boot(host)
     (host.directory / "node.pem").unlink()
     assert not await host.start()
     await host.applier.reload(False)
-    assert "node.pem is missing" in host.entry.problems()[0]
+    assert "node.pem is missing" in host.entry.problems()[0].text
 
 
 async def test_the_endpoint_keeps_its_values_as_long_as_the_daemon_does(host):

@@ -175,7 +175,7 @@ async def test_an_invalid_file_leaves_the_gateway_alone(lab, spoil, cause):
     for attempt in (lab.applier.preview, functools.partial(lab.applier.reload, True)):
         with raises_code(PlanError, "gateway.invalid-keys", cause):
             await attempt()
-    assert (lab.queued(), lab.node.plan_problem) == ([], "")
+    assert (lab.queued(), lab.node.plan_problem) == ([], None)
 
 
 async def test_an_invalid_file_holds_up_only_a_change_of_the_gateway(lab):

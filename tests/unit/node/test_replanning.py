@@ -82,7 +82,7 @@ async def test_growing_intervals_one_event_and_at_once_when_a_card_appears(host)
     host.inventory, host.devices = WHOLE, frozenset({"davinci0"})
     await host.wait(1000)
     assert host.asked_at == [0, 2, 6, 14, 30, 60, 90, 96]
-    assert (host.node.plan.dies, host.node.plan_problem, len(host.reserved)) == (8, "", 1)
+    assert (host.node.plan.dies, host.node.plan_problem, len(host.reserved)) == (8, None, 1)
 
 
 async def test_a_port_that_was_held_at_the_start(host):

@@ -3,6 +3,7 @@
 import pytest
 
 from kvtierd.errors import KvtierError
+from kvtierd.node.apply import REFUSED
 from kvtierd.node.settings_watch import SettingsWatch
 from tests.support.node_lab import make_applier
 from tests.unit.node.apply_lab import emulated_node, write_settings
@@ -40,8 +41,8 @@ async def test_a_refusal_ends_when_the_edit_is_taken_back(watched):
     with pytest.raises(KvtierError):
         await applier.reload(True)
     assert (await note_after(more="no TOML either"), bool(node.plan_problem)) == ("", True)
-    assert (await note_after(), node.plan_problem) == ("", "")
-    node.plan_problem = "a port is taken"
+    assert (await note_after(), node.plan_problem) == ("", None)
+    node.plan_problem = REFUSED("a port is taken")
     await note_after(more="# the host is to blame, not the file")
     assert node.plan_problem
 
