@@ -90,6 +90,12 @@ def lost(stored: Any, read: Any, where: str = "") -> Iterator[str]:
         yield f"{where} was {stored!r} and is {read!r}"
 
 
+def without_fields(stored: Any, names: set[str]) -> Any:
+    if not isinstance(stored, dict):
+        return stored
+    return {name: without_fields(value, names) for name, value in stored.items() if name not in names}
+
+
 @in_every_whole_sample
 def test_the_plan_in_force(node: Path) -> None:
     plan = load_stored_plan(load_settings(node / "kvtierd.toml"), print)
@@ -404,7 +410,8 @@ def test_the_histories_of_changes_and_settings(source: str, tmp_path: Path) -> N
     }
     for name, read in read_by_file.items():
         stored = json.loads((state / name).read_text())
-        assert list(lost(stored, {"version": 1} | read.model_dump(mode="json"), name)) == []
+        kept = without_fields(stored, {"held", "served", "first_values"})  # written only for downgrades
+        assert list(lost(kept, {"version": 1} | read.model_dump(mode="json"), name)) == []
 
 
 @pytest.mark.parametrize(
@@ -437,6 +444,8 @@ def test_the_records_that_came_or_grew_since_0_5_0(directory, state_format, reco
     path = open_sample(directory, tmp_path) / state_format.name
     stored = json.loads(path.read_text())
     read = StateFile(path, state_format, pytest.fail).load(record_class.from_stored, None)
+    if state_format is RESTARTS:
+        assert [request.unit for request in read.requests] == stored.pop("units")
     assert list(lost(stored, {"version": 1} | read.model_dump(mode="json"))) == []
 
 
