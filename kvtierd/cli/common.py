@@ -151,14 +151,18 @@ def is_node_specified(settings: Path | None, socket: Path | None) -> bool:
     return has_settings or explicit_socket(socket) is not None
 
 
-def connect(settings: Path | None, socket: Path | None, *, needs_settings: bool = False) -> ControlClient:
+def connect(
+    settings: Path | None, socket: Path | None, *, needs_settings: bool = False, any_release: bool = False
+) -> ControlClient:
     """Returns a client for the daemon, which connects at the first call.
 
     Raises ``InvalidSettingsError`` as ``socket_path`` does; with ``needs_settings``, also where a warning would do.
+    ``any_release`` is for the verbs that the refusal of too old a daemon itself asks for.
     """
     from kvtierd.control.client import ControlClient
 
-    return ControlClient(socket_path(settings, socket, needs_settings=needs_settings))
+    path = socket_path(settings, socket, needs_settings=needs_settings)
+    return ControlClient(path, checks_release=not any_release)
 
 
 def is_interactive() -> bool:

@@ -163,7 +163,7 @@ def stop(
     if not all_units and not more:
         _control_unit("stop", unit, settings, socket, wait, as_json)
         return
-    with connect(settings, socket) as client:
+    with connect(settings, socket, any_release=all_units) as client:
         if more:
             ids = _resolve_unit_ids(client, [unit, *more], wait)
             units = []

@@ -20,7 +20,7 @@ def version(
     """
     daemon = None
     try:
-        with connect(settings, socket) as client:
+        with connect(settings, socket, any_release=True) as client:
             daemon = client.version().version
     except KvtierError:
         daemon = None

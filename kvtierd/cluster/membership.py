@@ -309,6 +309,7 @@ class Membership:
         if self.is_master:
             problems += self._unreachable_voter_problems()
         problems += filter(None, (self.silent_master, self.pending_change))
+        problems += self.network.too_old_peers()
         for name, mismatches in self.network.mismatches_by_peer().items():
             hint = "make both nodes equal"
             problems += [PEER_DIFFERS(f"{name}: {text}", hint=hint, subject=name) for text in mismatches]

@@ -10,6 +10,7 @@ from typing import Any, Self
 import grpc
 
 from kvtierd.base.deadline import LONGEST_WAIT_SECONDS
+from kvtierd.base.releases import judge_releases
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.control.v1 import control_pb2_grpc
 from kvtierd.control.v1.client_methods import ClientMethods
@@ -42,10 +43,14 @@ DRAIN_STOP_SECONDS = 90.0  # for the stop that follows a drain
 class ControlClient(ClientMethods):
     """Calls the kvtierd that listens at ``path``. Use as a context manager.
 
-    ``call_seconds`` is the deadline of quick calls. A failed call raises ``KvtierError``.
+    ``call_seconds`` is the deadline of quick calls. A failed call raises ``KvtierError``. With ``checks_release``,
+    so does each call to a daemon whose release is too old.
     """
 
-    def __init__(self, path: Path, *, call_seconds: float = CALL_SECONDS) -> None:
+    def __init__(
+        self, path: Path, *, call_seconds: float = CALL_SECONDS, checks_release: bool = False
+    ) -> None:
+        self._must_check_release = checks_release
         self._path = path
         self._call_seconds = call_seconds
         self._channel = grpc.insecure_channel(f"unix:{path}", options=CHANNEL_OPTIONS)
@@ -71,6 +76,7 @@ class ControlClient(ClientMethods):
         if getattr(request, "follows_starts", False):
             seconds += LONGEST_WAIT_SECONDS
         try:
+            self._check_release(seconds)
             return getattr(self._stub, rpc)(request, timeout=seconds)
         except grpc.RpcError as error:
             raise self._translate_error(error, seconds) from None
@@ -79,9 +85,19 @@ class ControlClient(ClientMethods):
         """Yields the replies of a streaming RPC, without a deadline if it follows. Raises ``KvtierError``."""
         seconds = None if getattr(request, "follow", False) else STREAM_SECONDS
         try:
+            self._check_release(STREAM_SECONDS)
             yield from getattr(self._stub, rpc)(request, timeout=seconds)
         except grpc.RpcError as error:
             raise self._translate_error(error, STREAM_SECONDS) from None
+
+    def _check_release(self, seconds: float) -> None:
+        """Asks for the daemon's version until that has passed once. Raises ``upgrade.too-old`` or ``grpc.RpcError``."""
+        if not self._must_check_release:
+            return
+        version = self._stub.Version(pb.VersionRequest(), timeout=seconds).version
+        if refusal := judge_releases({"this host's daemon": version}):
+            raise KvtierError(refusal.message, why=refusal.cause, hint=refusal.hint, code=refusal.code)
+        self._must_check_release = False
 
     def _translate_error(self, error: Any, seconds: float) -> KvtierError:
         """Returns the error that the daemon has sent, or else an error that explains the gRPC status.

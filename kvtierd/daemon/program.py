@@ -5,21 +5,39 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import os
 import sys
 from pathlib import Path
 
 from kvtierd import __version__
 from kvtierd.base.files import DirectoryLock
 from kvtierd.base.http import kept_connections
+from kvtierd.base.releases import judge_releases
 from kvtierd.base.sanitize import sanitize_lines
 from kvtierd.daemon.heap import share_one_heap
 from kvtierd.daemon.loop import NodeDaemon
 from kvtierd.daemon.notify import ServiceManager, configure_logging
+from kvtierd.daemon.unit_releases import find_unit_releases
 from kvtierd.errors import KvtierError
 from kvtierd.node.joining.witness import is_witness
 from kvtierd.node.planning.inputs import DEFAULT_SETTINGS
 from kvtierd.rollout.boot_settings import StartSettings, choose_settings
+from kvtierd.units.backend import UnitBackend
 from kvtierd.units.backend_choice import choose_backend
+
+
+class UnitTooOldError(KvtierError):
+    """A running unit is too old for this daemon. kvtierd.service does not restart after this exit code."""
+
+    exit_code = os.EX_CONFIG
+
+
+async def _refuse_old_units(backend: UnitBackend, runtime: Path, state: Path) -> None:
+    """Raises ``UnitTooOldError`` if a running unit is too old to be adopted."""
+    pids = {process.unit_id: process.pid for process in await backend.list() if process.running}
+    versions = await asyncio.to_thread(find_unit_releases, pids, runtime, state)
+    if refusal := judge_releases(versions):
+        raise UnitTooOldError(refusal.message, why=refusal.cause, hint=refusal.hint, code=refusal.code)
 
 
 async def _run_daemon(
@@ -29,6 +47,8 @@ async def _run_daemon(
     settings = start.settings
     paths = settings.paths
     choice = await choose_backend(settings.daemon.backend, Path(paths.runtime), Path(paths.logs))
+    # Before the daemon is built, which writes files that the units' own release must still read.
+    await _refuse_old_units(choice.backend, Path(paths.runtime), Path(paths.state))
     async with kept_connections():
         daemon = NodeDaemon(settings_file, settings, choice, witness=witness, fallback=start.fallback)
         await daemon.run(service)

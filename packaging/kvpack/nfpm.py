@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
+import inspect
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -14,6 +16,8 @@ from pathlib import Path
 
 from kvpack.stage import X_Y
 from kvpack.wheels import GLIBC
+from kvtierd.base import problems, releases
+from kvtierd.daemon import unit_releases
 
 FORMS = ("deb", "rpm")
 DEB_ARCH = {"x86_64": "amd64", "aarch64": "arm64", "noarch": "all"}
@@ -28,7 +32,12 @@ LIBRARIES = {
 HOST_PYTHON = {"deb": (f"python{X_Y}",), "rpm": (f"python(abi) = {X_Y}", f"/usr/bin/python{X_Y}")}
 INTERPRETER = f"kvtierd-python{X_Y}"  # kvtierd provides it; the others install into this version's directory
 SCRIPTS = {
-    "deb": {"postinstall": "deb-postinst", "preremove": "deb-prerm", "postremove": "deb-postrm"},
+    "deb": {
+        "preinstall": "deb-preinst",
+        "postinstall": "deb-postinst",
+        "preremove": "deb-prerm",
+        "postremove": "deb-postrm",
+    },
     "rpm": {
         "preinstall": "rpm-pre",
         "postinstall": "rpm-post",
@@ -37,6 +46,7 @@ SCRIPTS = {
     },
 }
 RPM_POSTTRANS = "rpm-posttrans"
+ADDON_PREINSTALL = "addon-preinstall"  # of each package but kvtierd, for both formats
 # Directories that belong to others; all others are the package's own.
 SHARED_DIRECTORIES = frozenset({
     "etc", "usr", "usr/bin", "usr/sbin", "usr/lib", "usr/share", "usr/share/man", "usr/share/man/man1",
@@ -58,7 +68,7 @@ class Package:
     with_scripts: bool = False
     depends_on_base: bool = False
     conflicts: tuple[str, ...] = ()
-    postremove: str = ""  # the only script of a package without kvtierd's, for both formats
+    postremove: str = ""  # of a package without kvtierd's scripts, for both formats
 
     def description_text(self) -> str:
         return f"{self.summary}\n{self.description}"
@@ -194,9 +204,12 @@ def prepare_config(
         if form == "rpm":
             posttrans = {"posttrans": str(_write_maintainer_script(scripts, RPM_POSTTRANS, form, work))}
             config["rpm"] = {**config["rpm"], "scripts": posttrans}  # type: ignore[dict-item]
-    elif package.postremove:
+    else:
+        names = {"preinstall": ADDON_PREINSTALL, "postremove": package.postremove}
         config["scripts"] = {
-            "postremove": str(_write_maintainer_script(scripts, package.postremove, form, work))
+            event: str(_write_maintainer_script(scripts, name, form, work))
+            for event, name in names.items()
+            if name
         }
     return config
 
@@ -222,11 +235,18 @@ def _write_maintainer_script(scripts: Path, name: str, form: str, work: Path) ->
     """
     own = (scripts / f"{name}.sh").read_text(encoding="utf-8")
     common = (scripts / "common.sh").read_text(encoding="utf-8")
-    used = _extract_used_functions(common, own)
+    used = _extract_used_functions(common, own).replace("@CHECK_FLOOR@", make_floor_check(scripts))
     start = "#!/bin/sh\nset -e\n\n" if form == "deb" else ""
     path = work / name
     path.write_text(f"{start}{used}{own}", encoding="utf-8")
     return path
+
+
+def make_floor_check(scripts: Path) -> str:
+    """Returns ``check-floor.py`` as one program with the modules that it needs, which the host does not have yet."""
+    files = [Path(inspect.getfile(module)) for module in (problems, releases, unit_releases)]
+    text = "".join(file.read_text(encoding="utf-8") for file in (*files, scripts / "check-floor.py"))
+    return re.sub(r"(?m)^from (kvtierd\S*|__future__) import .*\n", "", text).strip()
 
 
 def _extract_used_functions(common: str, script: str) -> str:

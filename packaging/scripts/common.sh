@@ -3,6 +3,16 @@
 # Whether a systemd runs here: not in a chroot, an image being built, or a container without one.
 systemd_runs() { [ -d /run/systemd/system ]; }
 
+# Ends the script while a program runs that is too old for a live upgrade. A check that fails in another way refuses nothing.
+refuse_older_programs() {
+    [ -x /usr/lib/kvtierd/bin/python ] || return 0
+    status=0
+    /usr/lib/kvtierd/bin/python -I -B - <<'PYTHON' || status=$?
+@CHECK_FLOOR@
+PYTHON
+    [ "$status" -ne 78 ] || exit 1
+}
+
 # The group of the control socket, the users for engines and gateway, and the directories.
 make_users_and_directories() {
     if command -v systemd-sysusers >/dev/null 2>&1; then

@@ -1,57 +1,132 @@
-"""A node of a release and one of this checkout share a pool."""
+"""A live upgrade spans one release: from the previous one it costs nothing, and the one before gets the refusal."""
 
-import sys
+import json
+import os
 
+import psutil
 import pytest
 
-from kvtierd.base.releases import PREVIOUS_RELEASE
-from tests.support.cluster_lab import Cluster
-from tests.support.releases import CHECKOUT, install, unpack
+from kvtierd import __version__
+from kvtierd.base.releases import PREVIOUS_RELEASE, TOO_OLD
+from tests.cluster.mixed_cluster import MixedCluster
+from tests.support.cluster_lab import LEASE, hits
+from tests.support.demo_node import kvtierctl
+from tests.support.gateway_clients import Load, errors, reference_texts
+from tests.support.gateway_lab import wait_for_workers
+from tests.support.releases import TOO_OLD_RELEASE
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
+
+ENGINE = "engine-ref"
 
 
-def start_with(node, python):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(sys, "executable", python)
-        patch.chdir("/")
-        node.start_daemon()
-
-
-def ranks(lab, master):
-    status = lab[master].status()
-    return (
-        status.tier_state == "joinable"
-        and next(t.capacity_bytes for t in status.tiers if t.name == "L3") >> 26
-    )
+def wait_for_hits(lab, writer, reader):
+    wait_until(lambda: hits(lab, writer, reader), 60, lab.told)
 
 
 @pytest.mark.parametrize("master", ["a", pytest.param("b", marks=pytest.mark.release)])
 def test_the_previous_release_shares_the_pool_and_its_upgrade_restarts_nothing(master, tmp_path):
-    lab = Cluster(2, {"cluster": {"mode": "static", "master": master}})
-    try:
-        python = install(unpack(PREVIOUS_RELEASE, tmp_path / "release"), tmp_path / "a")
-        start_with(lab["a"], python)
-        wait_until(lambda: lab["a"].pid("endpoint-main"), 60, lab.told)
-        lab["b"].start_daemon()
-        wait_until(lambda: ranks(lab, master) == 2 and lab["a"].pid("engine-ref"), 120, lab.told)
-        for node in lab.nodes.values():
-            wait_until(lambda n=node: (unit := n.unit("engine-ref")) and unit.state == "ready", 60, lab.told)
-        conf = (lab["b"].directory / "state/conf/mmc-local.conf").read_text()
-        assert "max.dram.size = 1TB" in conf
-        assert "full restart" not in str(lab["b"].status().notes)
-
-        before = [unit.pid for node in lab.nodes.values() for unit in node.status().units]
-        install(CHECKOUT, tmp_path / "a")
-        lab["a"].stop_daemon()
-        start_with(lab["a"], python)
+    with MixedCluster(tmp_path, {"cluster": {"master": master}}) as lab:
+        lab.run_release("a", PREVIOUS_RELEASE)
+        lab.run_release("b", "checkout")
         lab.wait_well()
-        assert [unit.pid for node in lab.nodes.values() for unit in node.status().units] == before
-        for node in lab.nodes.values():
-            assert "full restart" not in str(node.status().notes)
+        wait_for_hits(lab, "a", "b")
+        assert "max.dram.size = 1TB" in (lab["b"].directory / "state/conf/mmc-local.conf").read_text()
+
+        before = lab.unit_pids()
+        lab.run_release("a", "checkout")
+        lab.wait_well()
+        assert lab.unit_pids() == before
         wait_until(lambda: "restart endpoint" in str(lab["a"].status().notes), 30, lab.told)
         assert ("restarts kvtier-pool-0" in str(lab["a"].status().notes)) == (master == "b")
         assert "restart endpoint" not in str(lab["b"].status().notes)
-    finally:
-        lab.close()
+        assert "full restart" not in str([node.status().notes for node in lab.nodes.values()])
+
+
+def test_three_nodes_are_upgraded_under_traffic_with_no_failed_request_and_no_restart(tmp_path):
+    with MixedCluster(tmp_path, {"gateway": {"nodes": ["a"]}}, count=3, mode=LEASE) as lab:
+        for name, node in lab.nodes.items():
+            node.configure({"engine": {"ref": {"host": lab.addresses[name]}}})
+            lab.start_release(name, PREVIOUS_RELEASE)
+        wait_until(lambda: all(node.pid(ENGINE) for node in lab.nodes.values()), 120, lab.told)
+        lab.wait_well()
+        wait_for_workers(lab["a"], 3)
+        url = f"http://127.0.0.1:{lab['a'].read_settings()['gateway']['port']}"
+        before = lab.unit_pids()
+
+        with Load(url, reference_texts(url), clients=2, pause_seconds=0.1) as load:
+            for name, node in lab.nodes.items():
+                load.wait_for_more(20)
+                assert node.status().version == PREVIOUS_RELEASE
+                lab.run_release(name, "checkout")
+                lab.wait_well()
+                wait_for_workers(lab["a"], 3)
+                assert node.status().version == __version__
+            for node in lab.nodes.values():
+                kvtierctl(node, "apply")
+            load.wait_for_more(50)
+        assert errors(load.answers) == []
+        assert lab.unit_pids() == before
+
+
+def refused_peers(node):
+    records = json.loads(node.kvtierctl("status", "--json").stdout)["problem_records"]
+    return [record["subject"] for record in records if record["code"] == TOO_OLD.code]
+
+
+def test_the_release_before_is_refused_as_peer_and_as_endpoint_until_the_step_is_taken(tmp_path):
+    with MixedCluster(tmp_path) as lab:
+        old, new = lab["a"], lab["b"]
+        lab.run_release("a", TOO_OLD_RELEASE)
+        lab.run_release("b", PREVIOUS_RELEASE)
+        lab.wait_well()
+        engines = [old.pid(ENGINE), new.pid(ENGINE)]
+
+        lab.run_release("b", "checkout")
+        wait_until(lambda: refused_peers(new) == ["a"], 30, lab.told)
+        assert f"a runs {TOO_OLD_RELEASE}" in kvtierctl(new, "peers", code=1)
+        assert json.loads(kvtierctl(old, "status", "--json", code=1))["error"]["code"] == TOO_OLD.code
+        assert lab.master() == "a"
+
+        units = [unit.pid for unit in old.status().units]
+        lab.start_release("a", "checkout")
+        wait_until(lambda: not old.alive, 60, lab.told)
+        assert old.stop_daemon() == os.EX_CONFIG
+        assert f"kvtier-endpoint-main runs {TOO_OLD_RELEASE}" in old.log()
+        assert all(map(psutil.pid_exists, units))
+
+        lab.run_release("a", PREVIOUS_RELEASE)
+        wait_until(lambda: refused_peers(new) == [], 30, lab.told)
+        lab.wait_well()
+        kvtierctl(old, "restart", "endpoint")
+        lab.wait_well()
+        lab.run_release("a", "checkout")
+        lab.wait_well()
+        wait_for_hits(lab, "a", "b")
+        assert [old.pid(ENGINE), new.pid(ENGINE)] == engines
+
+
+def test_a_refused_master_still_yields_to_a_promoted_one(tmp_path):
+    with MixedCluster(tmp_path) as lab:
+        lab.run_release("a", TOO_OLD_RELEASE)
+        wait_until(lambda: lab["a"].pid("meta-main"), 60, lab.told)
+        lab.run_release("b", "checkout")
+        wait_until(lambda: refused_peers(lab["b"]) == ["a"], 30, lab.told)
+        kvtierctl(lab["b"], "promote", "--force")
+        assert lab.master() == "b"
+        wait_until(lambda: lab["b"].pid("meta-main"), 60, lab.told)
+        assert lab["a"].unit("meta-main").pid == 0
+
+
+def test_with_all_units_stopped_the_release_before_is_upgraded_directly(tmp_path):
+    with MixedCluster(tmp_path, count=1) as lab:
+        node = lab["a"]
+        lab.run_release("a", TOO_OLD_RELEASE)
+        lab.wait_well()
+        kvtierctl(node, "stop", "--all")
+        lab.start_release("a", "checkout")
+        wait_until(lambda: node.unit(ENGINE), 60, lab.told)
+        kvtierctl(node, "start", "--all")
+        lab.wait_well()
+        assert (node.status().version, node.pid(ENGINE) > 0) == (__version__, True)

@@ -255,10 +255,10 @@ def test_rpmlint_finds_nothing(dist: Path) -> None:
 def test_scripts_are_sound_shell(dist: Path, form: str, tmp_path: Path) -> None:
     if form == "deb":
         subprocess.run(["dpkg-deb", "--control", str(deb(dist)), str(tmp_path)], check=True)
-        scripts = {n: (tmp_path / n).read_text() for n in ("postinst", "prerm", "postrm")}
+        scripts = {n: (tmp_path / n).read_text() for n in ("preinst", "postinst", "prerm", "postrm")}
     else:
         needs("rpm", "rpm")
-        tags = ("POSTIN", "PREUN", "POSTUN", "POSTTRANS")
+        tags = ("PREIN", "POSTIN", "PREUN", "POSTUN", "POSTTRANS")
         scripts = {
             tag: subprocess.run(
                 ["rpm", "-qp", "--queryformat", f"%{{{tag}}}", str(rpm(dist))],

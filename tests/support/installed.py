@@ -67,13 +67,18 @@ class Host:
         self, guest: Guest, dists: tuple[Path, Path], find: Callable[[Path], list[Path]] = debs
     ) -> None:
         self.guest = guest
+        self._find = find
         self._versions: dict[str, list[str]] = {}
         for name, directory in zip(("this", "next"), dists, strict=True):
-            target = guest.shared / name / "dist"
-            target.mkdir(parents=True)
-            self._versions[name] = [
-                f"/mnt/{name}/dist/{Path(shutil.copy(package, target)).name}" for package in find(directory)
-            ]
+            self.add_version(name, directory)
+
+    def add_version(self, name: str, directory: Path) -> None:
+        """Copies the packages in, for ``install``."""
+        target = self.guest.shared / name / "dist"
+        target.mkdir(parents=True)
+        self._versions[name] = [
+            f"/mnt/{name}/dist/{Path(shutil.copy(package, target)).name}" for package in self._find(directory)
+        ]
 
     def type(self, lines: list[str], *, directory: str = "/mnt/this", check: bool = True) -> str:
         """Commands in one shell, as somebody types them; the editor writes the settings of this test."""
@@ -86,7 +91,8 @@ class Host:
         if release:
             build_driver(release, emulator_cache_directory())
         self.run("mkdir", "-p", "/var/cache/kvtierd", "/etc/systemd/system/kvtierd.service.d")
-        self.run("cp", "-a", str(emulator_cache_directory()), "/var/cache/kvtierd/")
+        # Writing into a library that is loaded would crash the units that run.
+        self.run("cp", "-a", "--remove-destination", str(emulator_cache_directory()), "/var/cache/kvtierd/")
 
     def stand_in_for_hugepages(self) -> None:
         """The kernel's are this machine's and stay as they are; ``test_reboot`` uses the real ones."""
@@ -105,8 +111,11 @@ class Host:
         done = self.guest.run(*command, check=check, timeout=timeout)
         return done.stdout + done.stderr
 
-    def install(self, version: str, *options: str) -> None:
-        self.run(*APT_GET, "install", "--allow-downgrades", "--reinstall", *options, *self._versions[version])
+    def install(self, version: str, *options: str, check: bool = True) -> str:
+        packages = self._versions[version]
+        return self.run(
+            *APT_GET, "install", "--allow-downgrades", "--reinstall", *options, *packages, check=check
+        )
 
     @contextlib.contextmanager
     def load(self, port: int) -> Iterator[list[str]]:

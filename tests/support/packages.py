@@ -82,8 +82,8 @@ def build(out: Path, *arguments: str, source: Path = ROOT, python: str = sys.exe
     return out
 
 
-def released(version: str = PREVIOUS_RELEASE) -> Path:
-    """The .deb files of a release, built from the history once and kept in the user's cache directory."""
+def released(version: str = PREVIOUS_RELEASE, form: str = "deb") -> Path:
+    """The packages of a release, built from the history once and kept in the user's cache directory."""
     commit = RELEASES[version]
 
     def fill(out: Path) -> None:
@@ -97,9 +97,9 @@ def released(version: str = PREVIOUS_RELEASE) -> Path:
             subprocess.run(set_up, check=True, timeout=900)
             python = f"{source}/.venv/bin/python"
             wheels = str(ROOT / ".cache/packages")
-            build(out, "--form", "deb", "--cache", wheels, "--fast", source=Path(source), python=python)
+            build(out, "--form", form, "--cache", wheels, "--fast", source=Path(source), python=python)
 
-    return cached(f"packaging/released-{commit}-{X_Y}", fill)
+    return cached(f"packaging/released-{commit}-{X_Y}-{form}", fill)
 
 
 def with_other_settings(deb: Path, directory: Path, form: str) -> Path:

@@ -14,10 +14,13 @@ from pathlib import Path
 import pytest
 from kvpack.nfpm import HOST_PYTHON, LIBRARIES, find_nfpm
 
+from kvtierd import __version__
+from kvtierd.base.releases import TOO_OLD
 from tests.support.debian import commands
 from tests.support.guest import INSTALLING, CannotBootError, Guest, booted
 from tests.support.installed import PAGES, Host, debs
-from tests.support.packages import NEXT_VERSION, OTHER_SETTINGS, OTHER_VERSION, with_other_settings
+from tests.support.packages import NEXT_VERSION, OTHER_SETTINGS, OTHER_VERSION, released, with_other_settings
+from tests.support.releases import TOO_OLD_RELEASE
 
 pytestmark = [pytest.mark.release, pytest.mark.root, pytest.mark.timeout(900)]
 NAMES = ("kvtierd-[0-9]", "kvtierd-plugin-vllm-", "kvtierd-plugin-refengine-")
@@ -183,3 +186,25 @@ def test_a_preset_of_the_administrator_enables_it_with_the_installation(host: Rp
     host.type(commands("rpm"), directory="/mnt/this/dist")
     assert host.enabled() == "enabled"
     assert host.run("systemctl", "is-active", "kvtierd", check=False).strip() == "inactive"
+
+
+def test_too_old_a_release_is_refused_until_its_units_are_stopped(dist: Path) -> None:
+    with booted("rpm-floor", extra=INSTALLING) as guest:
+        host = RpmHost(guest, (released(TOO_OLD_RELEASE, "rpm"), dist), find=rpms)
+        host.prepare()
+        host.type(["dnf install dist/*.rpm"])
+        host.allow_emulation(TOO_OLD_RELEASE)
+        host.stand_in_for_hugepages()
+        host.type(["$EDITOR /etc/kvtierd/kvtierd.toml", "systemctl enable --now kvtierd"])
+        units = host.pids()
+
+        assert TOO_OLD.code in host.type(["dnf upgrade dist/*.rpm"], directory="/mnt/next", check=False)
+        versions = host.run("rpm", "--query", "--all", "--queryformat", "%{VERSION} ", "kvtierd*")
+        assert versions.split() == [TOO_OLD_RELEASE] * len(NAMES)
+        assert host.pids() == units
+
+        host.run("kvtierctl", "stop", "--all")
+        host.install("next")
+        host.run("kvtierctl", "start", "--all")
+        assert host.pids().keys() == units.keys()
+        assert host.status()["version"] == __version__

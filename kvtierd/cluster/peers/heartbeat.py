@@ -11,6 +11,7 @@ import contextlib
 import random
 from collections.abc import Callable, Iterable, Mapping
 
+from kvtierd.base.releases import judge_releases
 from kvtierd.base.tasks import suppress_and_log
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.leader_cache import LeaderCache
@@ -73,18 +74,25 @@ class HeartbeatSender:
         Each reply was made after that peer had received this node's facts.
         """
         replies = await self._exchange_heartbeats(list(self._links), HELLO_SECONDS)
-        return {name: reply.facts for name, reply in replies.items()}
+        return {name: reply.facts for name, reply in self._without_too_old(replies).items()}
 
     async def ask_summaries(self, total_seconds: float) -> dict[str, pb.NodeSummary]:
         """Asks all peers for their summaries, and returns those that came in time."""
         replies = await self._exchange_heartbeats(
             self._peers_reachable_first(), HELLO_SECONDS, total_seconds, wants_summary=True
         )
+        replies = self._without_too_old(replies)
         return {name: reply.summary for name, reply in replies.items() if reply.summary is not None}
 
     async def send_to_all(self, total_seconds: float) -> None:
         """Sends a heartbeat to as many peers as the time allows."""
         await self._exchange_heartbeats(self._peers_reachable_first(), HELLO_SECONDS, total_seconds)
+
+    @staticmethod
+    def _without_too_old(replies: Mapping[str, HeartbeatReply]) -> dict[str, HeartbeatReply]:
+        return {
+            name: reply for name, reply in replies.items() if not judge_releases({name: reply.facts.version})
+        }
 
     def _peers_reachable_first(self) -> list[str]:
         return sorted(self._links, key=lambda name: bool(self._links[name].problem))

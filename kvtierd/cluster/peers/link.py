@@ -14,6 +14,8 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from kvtierd.base.clock import boottime_seconds, monotonic_seconds, unix_seconds
 from kvtierd.base.events import Event
+from kvtierd.base.problems import Problem
+from kvtierd.base.releases import judge_releases
 from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.events import events_from_wire
@@ -87,7 +89,7 @@ class PeerLink:
         last_contact_seconds: When it last answered or called, of CLOCK_BOOTTIME; ``None``: never.
         answered_seconds: When a call to it last succeeded.
         facts_at_seconds: When the peer last sent its facts.
-        facts: The facts that the peer last sent.
+        facts: The facts that the peer last sent; ``None`` also if its release is too old.
         calls: How many calls went out, and came back well or not, by method.
     """
 
@@ -112,6 +114,7 @@ class PeerLink:
         self.facts: NodeFacts | None = None
         self.clock = ClockOffset()
         self.calls: Counter[str] = Counter()
+        self._too_old: Problem | None = None
         self._node = node
         self._cluster = cluster
         self._security = security
@@ -132,12 +135,19 @@ class PeerLink:
         """Whether calls fail because the peer was stopped on purpose, with all its units."""
         return self.problem == _SHUTDOWN_TEXTS[ShutdownNotice.HOST]
 
+    @property
+    def too_old(self) -> Problem | None:
+        """The refusal of the peer's release. It lapses while the peer cannot be reached, since it may be gone for good."""
+        return None if self.problem else self._too_old
+
     def record_contact(self, facts: NodeFacts | None = None) -> None:
-        """Records the time of a reply or a call from the peer, and the peer's facts if given."""
+        """Records the time of a reply or a call from the peer, and the peer's facts if given and not too old."""
         self.last_contact_seconds = self._now()
-        if facts is not None:
-            self.facts = facts
-            self.facts_at_seconds = self._now()
+        if facts is None:
+            return
+        self._too_old = judge_releases({self.name: facts.version})
+        self.facts = None if self._too_old else facts
+        self.facts_at_seconds = None if self._too_old else self._now()
 
     # -- calls; all raise ClusterError: cluster.unreachable, cluster.refused, cluster.malformed
 
@@ -202,22 +212,19 @@ class PeerLink:
     async def switchover_step(self, under_epoch: int, step: str, to: str, timeout_seconds: float) -> None:
         """Has the peer take one step of a switchover; returns when it is complete.
 
-        Raises the peer's ``ClusterError``, or ``cluster.not-fit`` if the peer is too old for the call.
+        Raises the peer's ``ClusterError``.
         """
         request = pb.SwitchoverStepRequest(
             cluster=self._cluster, sender=self._node, epoch=under_epoch, step=step, successor=to
         )
-        older = pb.SwitchoverStepReply(code="cluster.not-fit", problem="it runs an older kvtierd")
-        reply = await self._call(
-            "SwitchoverStep", request, pb.SwitchoverStepReply, timeout_seconds, if_unimplemented=older
-        )
+        reply = await self._call("SwitchoverStep", request, pb.SwitchoverStepReply, timeout_seconds)
         if reply.code:
             raise _error_from_reply(reply)
 
     async def drain_pool(self, step: str, drain: PoolDrain, timeout_seconds: float) -> None:
         """Has the peer take one step of a drain; returns when it is complete.
 
-        Raises the peer's ``ClusterError``, or ``cluster.not-fit`` if the peer is too old for the call.
+        Raises the peer's ``ClusterError``.
         """
         request = pb.DrainPoolRequest(
             cluster=self._cluster,
@@ -227,10 +234,7 @@ class PeerLink:
             seconds=drain.seconds,
             ranks=drain.ranks,
         )
-        older = pb.DrainPoolReply(code="cluster.not-fit", problem="it runs an older kvtierd")
-        reply = await self._call(
-            "DrainPool", request, pb.DrainPoolReply, timeout_seconds, if_unimplemented=older
-        )
+        reply = await self._call("DrainPool", request, pb.DrainPoolReply, timeout_seconds)
         if reply.code:
             raise _error_from_reply(reply)
 
@@ -278,7 +282,7 @@ class PeerLink:
     ) -> AsyncGenerator[str]:
         """Yields the output lines of a unit on the peer.
 
-        Raises ``ClusterError`` if the call fails, the peer reports an error, or is too old (``cluster.no-logs``).
+        Raises ``ClusterError`` if the call fails or the peer reports an error.
 
         With ``follow`` there is no time limit: close the generator (``aclosing``) to disconnect.
         """
@@ -294,12 +298,6 @@ class PeerLink:
                     raise _error_from_reply(line)
                 yield self._parse_reply(line_from_wire, line)
         except grpc.aio.AioRpcError as error:
-            if error.code() == grpc.StatusCode.UNIMPLEMENTED:
-                raise ClusterError(
-                    f"the kvtierd on {self.name} is too old to send logs",
-                    hint=f"run kvtierctl logs {unit} there",
-                    code="cluster.no-logs",
-                ) from None
             raise self._record_failure("Logs", error, timeout_seconds) from None
         except asyncio.CancelledError:
             self._raise_if_link_closed()
@@ -315,30 +313,21 @@ class PeerLink:
     ) -> Reply:
         """Reports this node's engines, and returns what ``read`` makes of the reply.
 
-        Sets the cluster and the sender in ``request``. A kvtierd that lacks the call runs no gateway, so ``read`` then
-        gets a reply with ``running=False``.
+        Sets the cluster and the sender in ``request``.
         """
         request.cluster = self._cluster
         request.sender = self._node
-        no_gateway = pb.ReportWorkersReply(running=False)
-        reply = await self._call(
-            "ReportWorkers", request, pb.ReportWorkersReply, timeout_seconds, if_unimplemented=no_gateway
-        )
+        reply = await self._call("ReportWorkers", request, pb.ReportWorkersReply, timeout_seconds)
         return self._parse_reply(read, reply)
 
     async def report_accesses(self, request: pb.ReportAccessesRequest, timeout_seconds: float) -> int:
         """Sends a sample of accesses to the master and returns the sampling level for the next sample.
 
-        Sets the cluster and the sender in ``request``. A kvtierd that lacks the call wants no keys, which gives level
-        64.
+        Sets the cluster and the sender in ``request``.
         """
         request.cluster = self._cluster
         request.sender = self._node
-        # A sample has one key in 2**level. The caller lowers the level to its own maximum.
-        no_keys = pb.ReportAccessesReply(level=64)
-        reply = await self._call(
-            "ReportAccesses", request, pb.ReportAccessesReply, timeout_seconds, if_unimplemented=no_keys
-        )
+        reply = await self._call("ReportAccesses", request, pb.ReportAccessesReply, timeout_seconds)
         return reply.level
 
     async def watch(self, timeout_seconds: float) -> AsyncGenerator[OfferedView]:
@@ -401,27 +390,14 @@ class PeerLink:
             self._generation = generation
         return self._methods
 
-    async def _call(
-        self,
-        method: str,
-        request: Any,
-        reply: type[Reply],
-        timeout_seconds: float,
-        *,
-        if_unimplemented: Reply | None = None,
-    ) -> Reply:
-        """Makes a unary call, records the outcome on the link, and returns the reply or raises ``ClusterError``.
-
-        ``if_unimplemented`` stands in for the reply of a peer that lacks the method.
-        """
+    async def _call(self, method: str, request: Any, reply: type[Reply], timeout_seconds: float) -> Reply:
+        """Makes a unary call, records the outcome on the link, and returns the reply or raises ``ClusterError``."""
         self.calls[method] += 1
         methods = await self._ensure_stub()
         try:
             answer = await getattr(methods, method)(request, timeout=timeout_seconds, metadata=self._metadata)
         except grpc.aio.AioRpcError as error:
-            if if_unimplemented is None or error.code() != grpc.StatusCode.UNIMPLEMENTED:
-                raise self._record_failure(method, error, timeout_seconds) from None
-            answer = if_unimplemented
+            raise self._record_failure(method, error, timeout_seconds) from None
         except asyncio.CancelledError:
             self._raise_if_link_closed()
             raise

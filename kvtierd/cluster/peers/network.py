@@ -11,6 +11,7 @@ import grpc
 import structlog
 
 from kvtierd.base.clock import boottime_seconds, monotonic_seconds
+from kvtierd.base.problems import Problem
 from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.leadership import LeadershipState, NodeRole, PeerContact
 from kvtierd.cluster.peers.facts import NodeFacts, ShutdownNotice, describe_mismatches
@@ -266,13 +267,14 @@ class PeerNetwork:
             self.stream.wake()
 
     def contact(self, name: str) -> PeerContact:
-        """Returns the time since the last contact with a peer, and the problem of its link or clock, if any."""
+        """Returns the time since the last contact with a peer, and the problem of its link, release or clock, if any."""
         link = self.link(name)
         contact, answer = (
             None if at_seconds is None else max(0.0, self._now() - at_seconds)
             for at_seconds in (link.last_contact_seconds, link.answered_seconds)
         )
-        return PeerContact(name, name in self._voters, contact, link.problem or link.clock.problem(), answer)
+        problem = link.too_old.text if link.too_old else link.problem or link.clock.problem()
+        return PeerContact(name, name in self._voters, contact, problem, answer)
 
     # -- what the daemon shows
 
@@ -288,6 +290,10 @@ class PeerNetwork:
             farewell=self._shutdown_notice,
             uptime_seconds=monotonic_seconds() - self._started_seconds,
         )
+
+    def too_old_peers(self) -> list[Problem]:
+        """Returns the refusal of each peer that answers and runs too old a release."""
+        return [link.too_old for link in self.links.values() if link.too_old]
 
     def mismatches_by_peer(self) -> dict[str, tuple[str, ...]]:
         """Returns descriptions of how each peer's facts conflict with this node's; matching peers are left out."""

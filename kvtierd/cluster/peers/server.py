@@ -220,7 +220,7 @@ class _PeerRpcServicer(peers_pb2_grpc.PeersServicer):
 
     async def TakeOver(self, request: pb.TakeOverRequest, context: Context) -> pb.TakeOverReply:  # noqa: N802
         """Makes this node the master after the caller (mode static); the reply has the new epoch or the error."""
-        peer = await self._admit_caller(context, request.sender, request.cluster)
+        peer = await self._admit_master(context, request.sender, request.cluster)
         if self._handlers.take_over is None:
             await self._refuse_call(
                 context, peer, "no-take-over", "this cluster's master is not named by hand"
@@ -234,7 +234,7 @@ class _PeerRpcServicer(peers_pb2_grpc.PeersServicer):
 
     async def Prepare(self, request: pb.PrepareRequest, context: Context) -> pb.PrepareReply:  # noqa: N802
         """Has this node start a standby MetaService; the reply is empty or carries the error."""
-        peer = await self._admit_caller(context, request.sender, request.cluster)
+        peer = await self._admit_master(context, request.sender, request.cluster)
         if self._handlers.prepare is None:
             await self._refuse_call(context, peer, "no-prepare", "this node cannot become the master")
         try:
@@ -251,7 +251,7 @@ class _PeerRpcServicer(peers_pb2_grpc.PeersServicer):
         self, request: pb.SwitchoverStepRequest, context: Context
     ) -> pb.SwitchoverStepReply:
         """Runs one step of a switchover on this node; the reply is empty or carries the error."""
-        peer = await self._admit_caller(context, request.sender, request.cluster)
+        peer = await self._admit_master(context, request.sender, request.cluster)
         if self._handlers.switchover_step is None:
             await self._refuse_call(context, peer, "no-switchover", "this node has no clients to move")
         try:
@@ -319,7 +319,7 @@ class _PeerRpcServicer(peers_pb2_grpc.PeersServicer):
 
         The change goes on if the caller disconnects.
         """
-        peer = await self._admit_caller(context, request.sender, request.cluster)
+        peer = await self._admit_master(context, request.sender, request.cluster)
         if self._handlers.change_holders is None:
             await self._refuse_call(context, peer, "no-holders", "this node holds nothing of the pool")
         try:
@@ -438,6 +438,16 @@ class _PeerRpcServicer(peers_pb2_grpc.PeersServicer):
                 context, peer, "too-many-calls", "too many calls", grpc.StatusCode.RESOURCE_EXHAUSTED
             )
         self._links[peer].record_contact()
+        return peer
+
+    async def _admit_master(self, context: Context, claimed: str, cluster: str) -> str:
+        """Admits a caller that moves the master or changes units, which a peer of too old a release may not do.
+
+        Its other calls are answered: they keep one master, and its engines in service.
+        """
+        peer = await self._admit_caller(context, claimed, cluster)
+        if refusal := self._links[peer].too_old:
+            await self._refuse_call(context, peer, "too-old", refusal.text)
         return peer
 
     async def _refuse_call(

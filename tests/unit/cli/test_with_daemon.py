@@ -16,6 +16,7 @@ import grpc
 import pytest
 from kvpack import completion
 
+from kvtierd.base.releases import PREVIOUS_RELEASE
 from kvtierd.cli import main
 from kvtierd.cli.events import parse_since
 from kvtierd.cli.units import unit_reason
@@ -38,14 +39,18 @@ TIER = pb.Tier(
 
 
 class Daemon(control_pb2_grpc.ControlServicer):
-    blocks, older, applied, state_at_end, removed = "lost", False, 0, "ready", ""
+    blocks, version, applied, state_at_end, removed = "lost", PREVIOUS_RELEASE, 0, "ready", ""
 
     def __init__(self):
         self.controlled, self.peers, self.state_after_start = [], [], "ready"
 
+    def Version(self, request, context):
+        return pb.VersionReply(version=self.version)
+
+    def StopAll(self, request, context):
+        return pb.StopAllReply(units=[pb.Unit(id=unit.id, state="stopped") for unit in UNITS])
+
     def PreviewApply(self, request, context):
-        if self.older:
-            context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
         return pb.ReloadReply(stale_units=["kvtier-pool-0"], cached_blocks=self.blocks, dry_run=True)
 
     def Reload(self, request, context):
@@ -128,11 +133,18 @@ def test_when_apply_asks(daemon, monkeypatch, terminal, blocks, flags, answer, c
         assert "restarts          pool-0" in out
 
 
-def test_a_dry_run_never_makes_an_older_daemon_apply(daemon):
-    daemon.older = True
-    code, out, _ = daemon.run("apply", "--dry-run", "--json")
-    assert (code, json.loads(out)["error"]["code"], daemon.applied) == (1, "control.unsupported", 0)
-    assert (daemon.run("apply")[0], daemon.applied) == (0, 1)
+def test_too_old_a_daemon_is_refused_but_for_the_verbs_that_the_step_needs(daemon):
+    daemon.version = "0.5.0"
+    for verb in ("apply", "events"):
+        code, out, _ = daemon.run(verb, "--json")
+        assert (code, json.loads(out)["error"]["code"], daemon.applied) == (1, "upgrade.too-old", 0)
+    assert json.loads(daemon.run("version", "--json")[1])["daemon"] == "0.5.0"
+    assert daemon.run("stop", "--all")[0] == 0
+
+
+def test_a_call_that_the_previous_release_lacks_has_a_code(daemon):
+    code, out, _ = daemon.run("purge", "--yes", "--json")
+    assert (code, json.loads(out)["error"]["code"]) == (1, "control.unsupported")
 
 
 @pytest.mark.parametrize(

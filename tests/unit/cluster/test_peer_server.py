@@ -12,6 +12,7 @@ from structlog.testing import capture_logs
 
 from kvtierd.base import tasks
 from kvtierd.base.events import Event
+from kvtierd.base.releases import PREVIOUS_RELEASE
 from kvtierd.cli import voters
 from kvtierd.cluster.certificates import bundle
 from kvtierd.cluster.certificates.tls import PeerTls
@@ -638,12 +639,12 @@ def worker_report(**fields):
         **{"id": "b/e/1", "url": "http://[::1]:1", "role": "prefill", "bootstrap_port": 9} | fields
     )
     return WorkerReport(
-        (EngineEntry("e", "1", worker, "in", role="prefill"), EngineEntry("f", reason="stopped")), "waiting"
+        (EngineEntry("e", "1", worker, "in", role="prefill"), EngineEntry("f", reason="stopped")), ("old",)
     )
 
 
 async def test_workers_are_reported_and_a_bad_address_is_refused(tmp_path):
-    received, answer = [], Confirmation({"b/e/1": 2}, {"x": "why"}, turn="b")
+    received, answer = [], Confirmation({"b/e/1": 2}, {"x": "why"})
 
     async def accept(sender, request):
         received.append((sender, report_from_wire(request)))
@@ -664,17 +665,40 @@ async def test_workers_are_reported_and_a_bad_address_is_refused(tmp_path):
     assert received == [("b", worker_report(local_only=True))]
 
 
-async def test_a_peer_without_the_call_has_no_gateway_and_no_problem(tmp_path, monkeypatch):
-    async def unimplemented(_self, _request, context):
-        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+async def test_too_old_a_peer_keeps_its_vote_but_its_facts_and_orders_are_refused(plain):
+    async def take_over(_sender, epoch):
+        return epoch + 1
 
-    monkeypatch.setattr("kvtierd.cluster.peers.server._PeerRpcServicer.ReportWorkers", unimplemented)
-    async with serving(tmp_path, trustme.CA()) as served:
-        link = served.link_of("b").links["a"]
-        assert await link.report_workers(
-            report_to_wire(worker_report()), confirmation_from_wire, 30
-        ) == Confirmation(running=False)
-        assert not link.problem
+    async def elect(_message):
+        return []
+
+    network, stub = plain.network, plain.caller("b").stub
+    network.handlers.take_over, network.handlers.elect = take_over, elect
+    order = pb.TakeOverRequest(cluster=CLUSTER, sender="b", epoch=3)
+
+    await stub.Hello(hello(version=PREVIOUS_RELEASE))
+    assert (await stub.Hello(hello(version="0.5.0"))).facts.node == "a"
+    (refusal,) = network.too_old_peers()
+    assert (refusal.code, refusal.subject, network.link("b").facts) == ("upgrade.too-old", "b", None)
+    assert network.contact("b").problem == refusal.text
+    assert await status_of(stub.TakeOver(order)) == DENIED
+    await stub.Elect(election_to_wire(QUERY))
+
+    await stub.Hello(hello(version=PREVIOUS_RELEASE))
+    assert (network.too_old_peers(), network.link("b").facts.version) == ([], PREVIOUS_RELEASE)
+    assert (await stub.TakeOver(order)).epoch == 4
+
+
+async def test_too_old_a_peer_counts_as_alive_and_its_refusal_lapses_when_it_is_gone(plain):
+    plain.network.handlers.facts = lambda: NodeFacts("a", version="0.5.0")
+    plain.network.handlers.summary = pb.NodeSummary
+    network = plain.link_of("b")
+    assert await network.send_heartbeats(["a"]) == {"a"}
+    assert (await network.heartbeat.ask_facts(), await network.heartbeat.ask_summaries(30)) == ({}, {})
+    assert [refusal.subject for refusal in network.too_old_peers()] == ["a"]
+    await plain.network.close()
+    assert await network.send_heartbeats(["a"]) == set()
+    assert network.too_old_peers() == []
 
 
 async def test_an_idle_connection_whose_peer_has_vanished_is_closed(tmp_path, monkeypatch):

@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 from kvpack.contents import SYSTEMD_FILES
 
+from kvtierd.daemon.program import UnitTooOldError
+
 ROOT = Path(__file__).parents[3]
 SYSTEMD = ROOT / "systemd"
 UNITS = ("kvtierd.service", "kvtierd-hugepages.service", "kvtierd.slice")
@@ -57,6 +59,7 @@ def test_kvtierd_service_has(key, value):
 def test_the_daemon_is_watched_reloaded_and_not_restarted_for_ever():
     assert 0 < int(SERVICE["WatchdogSec"][0]) <= 60
     assert SERVICE["ExecReload"] == ["/usr/bin/kvtierctl reload"]
+    assert SERVICE["RestartPreventExitStatus"] == [str(UnitTooOldError.exit_code)]
     unit = directives("kvtierd.service")["Unit"]
     assert int(unit["StartLimitBurst"][0]) > 1
     assert int(unit["StartLimitIntervalSec"][0]) > int(unit["StartLimitBurst"][0]) * int(

@@ -1,0 +1,3 @@
+case "$1" in
+    install | upgrade) refuse_older_programs ;;
+esac
