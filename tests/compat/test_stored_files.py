@@ -63,6 +63,7 @@ from kvtierd.workload.load.results import read_requests, read_result
 from tests.compat.stored_sample import open_sample
 from tests.support.act_lab import FakeActions
 
+ONLY_FOR_OLD_RELEASES = {"held", "served", "first_values", "earlier_values"}  # of changes.json
 in_every_whole_sample = pytest.mark.parametrize(
     "sample", ["d7d3cdf", "8dcd927", "db51fff", "3d34c8b", "19439cf"]
 )
@@ -91,6 +92,8 @@ def lost(stored: Any, read: Any, where: str = "") -> Iterator[str]:
 
 
 def without_fields(stored: Any, names: set[str]) -> Any:
+    if isinstance(stored, list):
+        return [without_fields(item, names) for item in stored]
     if not isinstance(stored, dict):
         return stored
     return {name: without_fields(value, names) for name, value in stored.items() if name not in names}
@@ -410,7 +413,7 @@ def test_the_histories_of_changes_and_settings(source: str, tmp_path: Path) -> N
     }
     for name, read in read_by_file.items():
         stored = json.loads((state / name).read_text())
-        kept = without_fields(stored, {"held", "served", "first_values"})  # written only for downgrades
+        kept = without_fields(stored, ONLY_FOR_OLD_RELEASES)
         assert list(lost(kept, {"version": 1} | read.model_dump(mode="json"), name)) == []
 
 
