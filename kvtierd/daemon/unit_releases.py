@@ -50,7 +50,7 @@ def _lacks_placeholders(pid: int) -> bool:
 
 def _has_first_keys(unit_id: str, runtime: Path, state: Path) -> bool:
     """Returns whether the unit was started with version 1 of the weights' identity in its keys."""
-    _, identity = json.loads((state / "identities.json").read_bytes())["started"][unit_id]
-    spec = json.loads((runtime / f"started-{unit_id}.json").read_bytes())
+    _, identity = json.loads(Path(state, "identities.json").read_bytes())["started"][unit_id]
+    spec = json.loads(Path(runtime, f"started-{unit_id}.json").read_bytes())
     # Without weights, the identity is left over from another engine of that name.
     return bool(spec["kv_keys"]["weights"]) and identity.get("version", 1) == 1
