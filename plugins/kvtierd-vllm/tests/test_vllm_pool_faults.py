@@ -5,6 +5,7 @@ from kvtierd_vllm.ascend import VllmAscendDriver
 from vllm_contexts import context, noted, refused, transfer
 
 from kvtierd.mmc_conf.model import LocalConf
+from kvtierd.plan.model_cache import ModelCache
 
 MODEL = "/data/checkpoint-500"
 LAYERWISE = {"use_layerwise": True}
@@ -14,12 +15,11 @@ DECODE = {"role": "decode"}
 
 
 def launch(options=None, *, args=None, hybrid=False, version="0.30.0rc2", **changes):
-    inventory = context().inventory.model_copy(
-        update={"hybrid_models": {} if hybrid is None else {MODEL: hybrid}}
-    )
+    cache = None if hybrid is None else ModelCache(kind="window" if hybrid else "full")
     args = {"tensor-parallel-size": 2, "enforce-eager": True, "kv-transfer": options or {}, **(args or {})}
     changes = {"model": MODEL, "pool_placement": "standalone", **changes}
-    return VllmAscendDriver().launch(context(args=args, inventory=inventory, version=version, **changes))
+    changes.setdefault("cache_by_config", cache if changes["model"] == MODEL else None)
+    return VllmAscendDriver().launch(context(args=args, version=version, **changes))
 
 
 @pytest.mark.parametrize(

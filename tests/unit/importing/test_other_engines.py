@@ -9,6 +9,7 @@ import pytest
 from kvtierd.cli import main
 from kvtierd.node.planning.inputs import plan_for
 from kvtierd.plan.inventory import MemcacheInstall
+from kvtierd.plan.model_cache import ModelCache
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
 from tests.support.plan_lab import host
@@ -49,7 +50,7 @@ def host_with(version):
         memcache_version="1.2.0",
         packages={"vllm-ascend": version},
     )
-    return host("a2-8cards", memcache=(install,), hybrid_models={"/m": False})
+    return host("a2-8cards", memcache=(install,), model_caches={"/m": ModelCache(kind="full")})
 
 
 def value_of(unit, option):

@@ -216,9 +216,6 @@ def is_hybrid(context: EngineContext, options: TransferOptions) -> bool | None:
     """Returns whether the layers keep different kinds of KV, by the settings or the model; ``None`` if unknown."""
     if options.hybrid is not None:
         return options.hybrid
-    if context.cache_by_config is None and context.model in context.inventory.hybrid_models:
-        # For an inventory that 0.4.0 or earlier has recorded.
-        return context.inventory.hybrid_models[context.model]
     return context.model_cache.is_hybrid
 
 
