@@ -33,7 +33,9 @@ def migrate_restarts(restarts: Content) -> Content:
     Their requests name no run, so each restarts its unit only if that still differs from the plan.
     """
     if restarts.get("requests") is not None:
-        return restarts
+        left_out = "it was started without its change"  # up to 0.6.0, only this reason marks such a request
+        requests = [{"was_left_out": each["reason"] == left_out} | each for each in restarts["requests"]]
+        return restarts | {"requests": requests}
     request = {
         "requester": "settings",
         "reason": "its settings changed",

@@ -7,8 +7,6 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 UNIT_PREFIX: Final = "kvtier-"
-# Why a unit is no worker of a gateway. Nodes of all releases send this text, and such a part counts as no engine.
-HEADLESS_PART: Final = "it is a part of an engine whose HTTP API is on another node"
 EMULATED_NOTICE: Final = "EMULATED: not measured on an NPU. The figures show behaviour, not speed."
 # A unit's id as a word of a sentence. In a path or option, or as a service or container, it names another thing.
 _UNIT_ID: Final = re.compile(

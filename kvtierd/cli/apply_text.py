@@ -78,9 +78,10 @@ def outcome_lines(
     lines += [f"unit removed     {unit}" for unit in reply.removed_units]
     halted_units = held_back_units(reply)
     lines += [f"{stale_label:<17}{unit}" for unit in reply.stale_units if unit not in halted_units]
-    for sentence in _held_back_sentences(reply):
+    for restart in (*reply.halts, *reply.deadlocked_restarts):
+        sentence = f"{restart.unit}: {restart.why}"
         is_announced = any(line.endswith(sentence) for line in announced_lines)
-        lines.append(f"held back        {_parse_halted_unit_id(sentence) if is_announced else sentence}")
+        lines.append(f"held back        {restart.unit if is_announced else sentence}")
     lines += [
         f"unit changed     {unit} (down; its next start uses the new command line and files)"
         for unit in reply.changed_down_units
@@ -107,15 +108,11 @@ def outcome_lines(
 
 def held_back_units(reply: pb.ReloadReply) -> set[str]:
     """Returns the units whose restart is halted or deadlocked."""
-    return set(map(_parse_halted_unit_id, _held_back_sentences(reply)))
+    return {restart.unit for restart in (*reply.halts, *reply.deadlocked_restarts)}
 
 
 def _held_back_sentences(reply: pb.ReloadReply) -> list[str]:
-    return [*reply.halted_restarts, *(f"{each.unit}: {each.why}" for each in reply.deadlocked_restarts)]
-
-
-def _parse_halted_unit_id(sentence: str) -> str:
-    return sentence.partition(": ")[0]
+    return [f"{each.unit}: {each.why}" for each in (*reply.halts, *reply.deadlocked_restarts)]
 
 
 def _describe_cached_blocks(reply: pb.ReloadReply) -> str:

@@ -22,7 +22,6 @@ if TYPE_CHECKING:
 DEFAULT_SETTINGS = Path("/etc/kvtierd/kvtierd.toml")
 DEFAULT_SOCKET = Path("/run/kvtierd/kvtierd.sock")
 UNLIMITED_COLUMNS = 1_000_000
-_INVALID_SETTINGS_TEXT = "the settings are not valid"
 _RESTORE_HINT = "restore the last good settings with kvtierctl rollback --last-good, or correct the file"
 
 SettingsOption = Annotated[
@@ -127,13 +126,13 @@ def socket_path(settings: Path | None, socket: Path | None, *, needs_settings: b
             raise
         # The verb goes on with a warning, so that a typo in the settings does not cut the operator off from the daemon.
         more = f"; kvtierctl conf check {file} lists all" if len(problems) > 1 else ""
-        final_warnings.add(f"{_INVALID_SETTINGS_TEXT}: {summarize_problems(problems)}{more}")
+        final_warnings.add(f"the settings are not valid: {summarize_problems(problems)}{more}")
         return runtime / DEFAULT_SOCKET.name
 
 
-def drop_repeated_warning(problems: Iterable[str]) -> None:
+def drop_repeated_warning(problem_codes: Iterable[str]) -> None:
     """Clears ``final_warnings`` if the daemon's problems already say that the settings are invalid."""
-    if any(problem.startswith(_INVALID_SETTINGS_TEXT) for problem in problems):
+    if "settings.not-in-force" in problem_codes:
         final_warnings.clear()
 
 

@@ -88,7 +88,7 @@ def status(
             refresh_until_interrupted(lambda: render(client.status(), in_full=in_full), WATCH_SECONDS)
             return
         reply = client.status()
-        drop_repeated_warning(reply.problems)
+        drop_repeated_warning(record.code for record in reply.problem_records)
         if as_json:
             print_json(message_dict(reply))
         else:

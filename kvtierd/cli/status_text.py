@@ -7,7 +7,7 @@ from collections.abc import Collection, Sequence
 
 from rich.console import Group, RenderableType
 
-from kvtierd.base.wording import HEADLESS_PART, join_names, pluralize
+from kvtierd.base.wording import join_names, pluralize
 from kvtierd.cli.cluster_status import last_heard_text
 from kvtierd.cli.console import Console, FittedTable, state_cell, styled_text
 from kvtierd.cli.model_table import model_table
@@ -273,7 +273,7 @@ def _format_why_cell(unit: pb.Unit, problems: Sequence[str] = ()) -> str:
     """
     stale = "it runs with older settings" if unit.stale else ""
     reason = unit_reason(unit).replace(unit.reason, reason_cell(unit.reason, problems), 1)
-    return "; ".join(filter(None, (reason.removeprefix("standby: "), unit.remark, stale)))
+    return "; ".join(filter(None, (reason, unit.remark, stale)))
 
 
 def _find_workers_to_explain(reply: pb.StatusReply) -> list[pb.GatewayWorker]:
@@ -285,7 +285,7 @@ def _find_workers_to_explain(reply: pb.StatusReply) -> list[pb.GatewayWorker]:
 
 def _list_engines(gateway: pb.Gateway) -> list[pb.GatewayWorker]:
     """Returns the workers without the headless parts of multi-host engines."""
-    return [worker for worker in gateway.workers if worker.reason != HEADLESS_PART]
+    return [worker for worker in gateway.workers if not worker.headless]
 
 
 def _gateway_line(gateway: pb.Gateway, node: str) -> str:

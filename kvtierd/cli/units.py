@@ -406,7 +406,8 @@ def unit_reason(unit: pb.Unit) -> str:
 
 def _print_unit_state(unit: pb.Unit) -> None:
     """Prints the unit's state and reason; in state failed or backoff, also the last lines of the unit's output."""
-    print_text(state_sentence(unit.id, unit.state, unit_reason(unit)))
+    state = "on standby" if unit.standby or unit.suspended else unit.state
+    print_text(state_sentence(unit.id, state, unit_reason(unit)))
     if unit.state in {"failed", "backoff"}:
         for line in unit.last_lines[-5:]:
             print_quoted(f"  | {line}")

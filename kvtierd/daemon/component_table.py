@@ -16,7 +16,7 @@ from kvtierd.plan.model import NodePlan
 
 T = TypeVar("T")
 Lines = Callable[[], Iterable[str]]  # empty lines are left out
-Problems = Callable[[], Iterable[Problem | str | None]]
+Problems = Callable[[], Iterable[Problem | None]]
 
 
 class Topic(enum.IntEnum):
@@ -163,8 +163,7 @@ class ComponentTable:
 
     def problems(self) -> list[Problem]:
         """Returns all problems of the node, worst first."""
-        found = self._collect("problems", lambda component: component.problems)
-        return [each if isinstance(each, Problem) else Problem("", str(each)) for each in found]
+        return self._collect("problems", lambda component: component.problems)
 
     def notes(self) -> list[str]:
         return self._collect("notes", lambda component: component.notes)

@@ -153,10 +153,10 @@ def hit_proof_messages(node: Node, views: Sequence[UnitView]) -> dict[str, pb.Hi
 # -- problems and notes that no component words itself
 
 
-def plan_problems(node: Node, backend_note: str) -> list[Problem | str | None]:
+def plan_problems(node: Node, backend_note: str) -> list[Problem | None]:
     """Returns why there is no plan, or what the plan and the backend lack of the settings."""
     plan = node.plan
-    problems: list[Problem | str | None] = [node.plan_problem]
+    problems: list[Problem | None] = [node.plan_problem]
     if plan is None and not node.plan_problem and not node.witness:
         hint = "kvtierd's log says what it waits for"
         problems.append(

@@ -17,10 +17,10 @@ from kvtierd.errors import StateError
 from kvtierd.plan.engines.config_file import parse_option_file
 from kvtierd.plan.engines.identity import path_on_host
 from kvtierd.settings import EngineSettings
-from kvtierd.settings.draft import SettingsDraft, SyntaxFault
 from kvtierd.settings.hidden import hidden_in_settings
 from kvtierd.settings.quoting import hidden_in_tables, mask_tables
 from kvtierd.settings.sources import MAX_FILE_BYTES, drop_ins
+from kvtierd.settings.syntax import SyntaxFault, parse_toml
 from kvtierd.settings.toml_text import format_settings_toml
 
 _KEY_FILE_SETTING: Final = re.compile(r"""key_file\W*?(/[^"'\n#]*)""")
@@ -54,7 +54,7 @@ def _read_settings_file(path: Path) -> SettingsFile:
     except TextFileError as error:
         place = f" at line {error.line}" if error.line else ""
         return SettingsFile(path, "", {}, f"has {size_bytes} bytes, and cannot be read{place} ({error.kind})")
-    parsed = SettingsDraft(text).parse()
+    parsed = parse_toml(text)
     if isinstance(parsed, SyntaxFault):
         return SettingsFile(path, text, {}, f"has {size_bytes} bytes, and is not TOML at line {parsed.line}")
     return SettingsFile(path, text, parsed)

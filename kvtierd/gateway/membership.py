@@ -554,6 +554,7 @@ def worker_message(node: str, entry: EngineEntry, answers: Mapping[str, Confirma
     message = pb.GatewayWorker(
         node=node, unit=entry.unit, state=state, reason=reason, model=entry.served_name, role=entry.role
     )
+    message.headless = entry.is_headless
     if (worker := entry.worker) is not None:
         requests = sum_known(answer.routed.get(worker.id) for answer in answers.values())
         message.MergeFrom(pb.GatewayWorker(url=worker.url, role=worker.role, requests=requests))

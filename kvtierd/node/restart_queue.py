@@ -19,7 +19,6 @@ AUTOMATIC = frozenset({"recovery", "policy", "watchdog"})
 
 RESTART_SECONDS = 1800.0  # until a restarted unit is starting; from then on, its ready_within decides
 DISCONNECTED = "engine-unregistered"  # the cause that client recovery and the rule of this name share
-LEFT_OUT_REASON = "it was started without its change"  # of a request that a start has queued
 
 
 class RestartTarget(enum.StrEnum):
@@ -52,6 +51,7 @@ class Restart:
         heals: The engine is only to lose its cached blocks, so a flush may replace the restart.
         successor: The unit that takes the place of a renamed engine.
         detail: Why it waits, or how it ended.
+        was_left_out: A start without the unit's change has queued it.
         advice: The command that ends its halt.
         before: The unit when this was asked for.
         starting_seconds: When the unit was last seen starting.
@@ -68,6 +68,7 @@ class Restart:
     ignores_halt: bool = False
     budgeted: bool = False
     heals: bool = False
+    was_left_out: bool = False
     successor: str = ""
     state: Literal["waiting", "running", "done", "failed", "dropped"] = "waiting"
     waits_for: WaitReason | None = None
@@ -87,7 +88,7 @@ class Restart:
     def applies_change(self) -> bool:
         """Whether an operator has asked for the planned revision by this request."""
         is_planned = self.target is RestartTarget.PLANNED
-        return is_planned and not self.is_automatic and self.reason != LEFT_OUT_REASON
+        return is_planned and not self.is_automatic and not self.was_left_out
 
     @property
     def is_held_by_failure(self) -> bool:

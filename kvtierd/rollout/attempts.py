@@ -33,7 +33,6 @@ from kvtierd.rollout.revision import (
 )
 from kvtierd.rollout.revision_reader import with_contents
 from kvtierd.rollout.turn import FAILED_STAGES, TURN_STAGES, Absence, ReplicaCount, Stage, tries_only_upgrade
-from kvtierd.units.lifecycle import without_advice
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView, placeholder_spec
 
@@ -548,7 +547,7 @@ def _why_attempt_failed(view: UnitView, *, has_started: bool) -> str:
     cannot_start = view.port_held or (view.state is UnitState.PLANNED and has_waited_too_long)
     has_crashed = has_started and view.state in DOWN_STATES
     if cannot_start or has_crashed:
-        return without_advice(view.reason) or str(view.state)
+        return view.cause or str(view.state)
     if has_started and view.state is UnitState.STOPPED:
         return "it was stopped before it was ready"
     return ""

@@ -31,6 +31,7 @@ class _StoredRequest(Record):
     target: RestartTarget = RestartTarget.PLANNED
     urgent: bool = False
     ignores_halt: bool = False
+    was_left_out: bool = False
 
 
 class _StoredRestarts(Record):

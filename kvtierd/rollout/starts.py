@@ -7,7 +7,7 @@ import asyncio
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.wording import unit_name
 from kvtierd.errors import KvtierError, UnitError
-from kvtierd.node.restart_queue import LEFT_OUT_REASON, Restart, RestartTarget
+from kvtierd.node.restart_queue import Restart, RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.node.stores.identities import IdentityStore, format_identity_paths
 from kvtierd.plan.engines.pool_wait import without_pool
@@ -248,7 +248,8 @@ class RevisionSelector:
         Does nothing after a crash, or if a pending restart already asks for the change.
         """
         if not self._has_crashed(unit) and not self._is_change_asked_for(unit):
-            self._node.queue_restart(Restart(unit, "settings", LEFT_OUT_REASON))
+            reason = "it was started without its change"
+            self._node.queue_restart(Restart(unit, "settings", reason, was_left_out=True))
 
     def _pending_restarts_of(self, unit: str) -> list[Restart]:
         return [restart for restart in self._node.restarts.pending() if restart.unit == unit]

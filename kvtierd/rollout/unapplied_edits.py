@@ -20,7 +20,6 @@ from kvtierd.rollout.edits import UnappliedEdit, find_edit, is_edit_to_blame, se
 from kvtierd.rollout.records import UnitRolloutRecord
 from kvtierd.rollout.revision import Change, Revision
 from kvtierd.rollout.turn import Stage
-from kvtierd.units.lifecycle import without_advice
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -137,7 +136,7 @@ class UnappliedEdits:
         if tried is None or good is None or self._attempts.was_start_interrupted(view):
             return
         if is_edit_to_blame(good, tried, has_given_up=view.state is UnitState.FAILED):
-            record.record_failed_edit(without_advice(view.reason))
+            record.record_failed_edit(view.cause)
 
     def _start_again(self, unit: str, record: UnitRolloutRecord, planned: Revision) -> None:
         """Requests a start, once for each edit, of an engine whose failed edit will be left out."""

@@ -40,7 +40,6 @@ STOP_RETRY_SECONDS = 2.0
 NEVER_READY = "it cannot become ready"
 # The details of what a unit waits for, such as a state, are in brackets. They change without an event.
 _DETAILS = re.compile(r"\([^()]*\)")
-_VERDICT = re.compile(r"; (?:trying again cannot help|gave up after)")  # as ``record_failure`` words it
 
 
 def advance(spec: UnitSpec, status: UnitStatus, sample: UnitSample) -> Transition:
@@ -500,11 +499,6 @@ class _LifecyclePass:
 
     def build_transition(self, action: Action | None = None) -> Transition:
         return Transition(self.status, action, tuple(self.events))
-
-
-def without_advice(reason: str) -> str:
-    """Returns the cause in a failed unit's reason, without the verdict and advice that follow."""
-    return _VERDICT.split(reason)[0]
 
 
 def without_details(reason: str) -> str:

@@ -282,14 +282,14 @@ class NodeFacts:
     ports: PortFacts | None = None
 
 
-def describe_mismatches(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> tuple[str, ...]:
-    """Returns a line for each mismatch between two nodes, worst first. Unknown values are not compared.
+def describe_mismatches(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> dict[str, str]:
+    """Returns a line for each mismatch of two nodes, worst first, with the fact's name. Unknown values are not compared.
 
     The pool's ceilings count only if members run on both nodes. Any other node adopts its peers' ceilings.
 
     ``in_version``: whether different versions of kvtierd count as one.
     """
-    mismatches = []
+    mismatches: dict[str, str] = {}
     for name, mine_is, theirs_is, matters in (
         ("hash_seed", mine.hash_seed, theirs.hash_seed, "no hit of the one's KV by the other"),
         ("world_size", mine.world_size, theirs.world_size, "ranks do not find each other"),
@@ -310,8 +310,9 @@ def describe_mismatches(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool 
             continue
         if mine_is and theirs_is and mine_is != theirs_is:
             by_key = _describe_differing_settings(mine, theirs) if name == "settings_digest" else []
-            mismatches += by_key or [f"{name} is {theirs_is} there and {mine_is} here: {matters}"]
-    return tuple(mismatches)
+            lines = by_key or [f"{name} is {theirs_is} there and {mine_is} here: {matters}"]
+            mismatches |= dict.fromkeys(lines, name)
+    return mismatches
 
 
 def _differing_settings(mine: NodeFacts, theirs: NodeFacts) -> list[str]:

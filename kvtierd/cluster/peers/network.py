@@ -295,7 +295,7 @@ class PeerNetwork:
         """Returns the refusal of each peer that answers and runs too old a release."""
         return [link.too_old for link in self.links.values() if link.too_old]
 
-    def mismatches_by_peer(self) -> dict[str, tuple[str, ...]]:
+    def mismatches_by_peer(self) -> dict[str, dict[str, str]]:
         """Returns descriptions of how each peer's facts conflict with this node's; matching peers are left out."""
         mine = self.facts()
         by_peer = {

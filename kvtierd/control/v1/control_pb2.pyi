@@ -138,7 +138,7 @@ class PeersRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class Peer(_message.Message):
-    __slots__ = ("name", "address", "voter", "witness", "this_node", "role", "epoch", "last_contact_seconds", "version", "memcache_version", "clock_offset_seconds", "settings_digest", "differences", "problem", "uptime_seconds", "stopped")
+    __slots__ = ("name", "address", "voter", "witness", "this_node", "role", "epoch", "last_contact_seconds", "version", "memcache_version", "clock_offset_seconds", "settings_digest", "differences", "differing_facts", "problem", "uptime_seconds", "stopped")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     VOTER_FIELD_NUMBER: _ClassVar[int]
@@ -152,6 +152,7 @@ class Peer(_message.Message):
     CLOCK_OFFSET_SECONDS_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_DIGEST_FIELD_NUMBER: _ClassVar[int]
     DIFFERENCES_FIELD_NUMBER: _ClassVar[int]
+    DIFFERING_FACTS_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     UPTIME_SECONDS_FIELD_NUMBER: _ClassVar[int]
     STOPPED_FIELD_NUMBER: _ClassVar[int]
@@ -168,10 +169,11 @@ class Peer(_message.Message):
     clock_offset_seconds: float
     settings_digest: str
     differences: _containers.RepeatedScalarFieldContainer[str]
+    differing_facts: _containers.RepeatedScalarFieldContainer[str]
     problem: str
     uptime_seconds: float
     stopped: bool
-    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., voter: _Optional[bool] = ..., witness: _Optional[bool] = ..., this_node: _Optional[bool] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., last_contact_seconds: _Optional[float] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., clock_offset_seconds: _Optional[float] = ..., settings_digest: _Optional[str] = ..., differences: _Optional[_Iterable[str]] = ..., problem: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., stopped: _Optional[bool] = ...) -> None: ...
+    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., voter: _Optional[bool] = ..., witness: _Optional[bool] = ..., this_node: _Optional[bool] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., last_contact_seconds: _Optional[float] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., clock_offset_seconds: _Optional[float] = ..., settings_digest: _Optional[str] = ..., differences: _Optional[_Iterable[str]] = ..., differing_facts: _Optional[_Iterable[str]] = ..., problem: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., stopped: _Optional[bool] = ...) -> None: ...
 
 class PeersReply(_message.Message):
     __slots__ = ("cluster", "mode", "role", "epoch", "master", "since", "why", "view_age_seconds", "lease_left_seconds", "paused", "peers", "problems")
@@ -732,7 +734,7 @@ class WorkerCount(_message.Message):
     def __init__(self, model: _Optional[str] = ..., role: _Optional[str] = ..., routed: _Optional[int] = ..., engines: _Optional[int] = ...) -> None: ...
 
 class GatewayWorker(_message.Message):
-    __slots__ = ("node", "unit", "url", "role", "state", "reason", "requests", "model", "handover", "rank_urls")
+    __slots__ = ("node", "unit", "url", "role", "state", "reason", "requests", "model", "handover", "rank_urls", "headless")
     NODE_FIELD_NUMBER: _ClassVar[int]
     UNIT_FIELD_NUMBER: _ClassVar[int]
     URL_FIELD_NUMBER: _ClassVar[int]
@@ -743,6 +745,7 @@ class GatewayWorker(_message.Message):
     MODEL_FIELD_NUMBER: _ClassVar[int]
     HANDOVER_FIELD_NUMBER: _ClassVar[int]
     RANK_URLS_FIELD_NUMBER: _ClassVar[int]
+    HEADLESS_FIELD_NUMBER: _ClassVar[int]
     node: str
     unit: str
     url: str
@@ -753,7 +756,8 @@ class GatewayWorker(_message.Message):
     model: str
     handover: str
     rank_urls: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, node: _Optional[str] = ..., unit: _Optional[str] = ..., url: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., requests: _Optional[int] = ..., model: _Optional[str] = ..., handover: _Optional[str] = ..., rank_urls: _Optional[_Iterable[str]] = ...) -> None: ...
+    headless: bool
+    def __init__(self, node: _Optional[str] = ..., unit: _Optional[str] = ..., url: _Optional[str] = ..., role: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., requests: _Optional[int] = ..., model: _Optional[str] = ..., handover: _Optional[str] = ..., rank_urls: _Optional[_Iterable[str]] = ..., headless: _Optional[bool] = ...) -> None: ...
 
 class WaitingRestart(_message.Message):
     __slots__ = ("unit", "why")
@@ -826,7 +830,7 @@ class ReloadRequest(_message.Message):
     def __init__(self, restart_changed: _Optional[bool] = ..., retired_names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReloadReply(_message.Message):
-    __slots__ = ("changed_files", "new_units", "removed_units", "stale_units", "notes", "changed_down_units", "cached_blocks", "cached_blocks_why", "pool_before_bytes", "pool_after_bytes", "pool_pending", "dry_run", "failing_requests", "known_notes", "changed_settings", "key_changes", "other_engines", "halted_restarts", "not_serving", "lost_names", "deadlocked_restarts")
+    __slots__ = ("changed_files", "new_units", "removed_units", "stale_units", "notes", "changed_down_units", "cached_blocks", "cached_blocks_why", "pool_before_bytes", "pool_after_bytes", "pool_pending", "dry_run", "failing_requests", "known_notes", "changed_settings", "key_changes", "other_engines", "halted_restarts", "not_serving", "lost_names", "halts", "deadlocked_restarts")
     CHANGED_FILES_FIELD_NUMBER: _ClassVar[int]
     NEW_UNITS_FIELD_NUMBER: _ClassVar[int]
     REMOVED_UNITS_FIELD_NUMBER: _ClassVar[int]
@@ -847,6 +851,7 @@ class ReloadReply(_message.Message):
     HALTED_RESTARTS_FIELD_NUMBER: _ClassVar[int]
     NOT_SERVING_FIELD_NUMBER: _ClassVar[int]
     LOST_NAMES_FIELD_NUMBER: _ClassVar[int]
+    HALTS_FIELD_NUMBER: _ClassVar[int]
     DEADLOCKED_RESTARTS_FIELD_NUMBER: _ClassVar[int]
     changed_files: _containers.RepeatedScalarFieldContainer[str]
     new_units: _containers.RepeatedScalarFieldContainer[str]
@@ -868,8 +873,9 @@ class ReloadReply(_message.Message):
     halted_restarts: _containers.RepeatedScalarFieldContainer[str]
     not_serving: _containers.RepeatedScalarFieldContainer[str]
     lost_names: _containers.RepeatedScalarFieldContainer[str]
+    halts: _containers.RepeatedCompositeFieldContainer[WaitingRestart]
     deadlocked_restarts: _containers.RepeatedCompositeFieldContainer[WaitingRestart]
-    def __init__(self, changed_files: _Optional[_Iterable[str]] = ..., new_units: _Optional[_Iterable[str]] = ..., removed_units: _Optional[_Iterable[str]] = ..., stale_units: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., changed_down_units: _Optional[_Iterable[str]] = ..., cached_blocks: _Optional[str] = ..., cached_blocks_why: _Optional[str] = ..., pool_before_bytes: _Optional[int] = ..., pool_after_bytes: _Optional[int] = ..., pool_pending: _Optional[bool] = ..., dry_run: _Optional[bool] = ..., failing_requests: _Optional[_Iterable[str]] = ..., known_notes: _Optional[_Iterable[str]] = ..., changed_settings: _Optional[_Iterable[_Union[ChangedSetting, _Mapping]]] = ..., key_changes: _Optional[_Iterable[str]] = ..., other_engines: _Optional[_Iterable[str]] = ..., halted_restarts: _Optional[_Iterable[str]] = ..., not_serving: _Optional[_Iterable[str]] = ..., lost_names: _Optional[_Iterable[str]] = ..., deadlocked_restarts: _Optional[_Iterable[_Union[WaitingRestart, _Mapping]]] = ...) -> None: ...
+    def __init__(self, changed_files: _Optional[_Iterable[str]] = ..., new_units: _Optional[_Iterable[str]] = ..., removed_units: _Optional[_Iterable[str]] = ..., stale_units: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., changed_down_units: _Optional[_Iterable[str]] = ..., cached_blocks: _Optional[str] = ..., cached_blocks_why: _Optional[str] = ..., pool_before_bytes: _Optional[int] = ..., pool_after_bytes: _Optional[int] = ..., pool_pending: _Optional[bool] = ..., dry_run: _Optional[bool] = ..., failing_requests: _Optional[_Iterable[str]] = ..., known_notes: _Optional[_Iterable[str]] = ..., changed_settings: _Optional[_Iterable[_Union[ChangedSetting, _Mapping]]] = ..., key_changes: _Optional[_Iterable[str]] = ..., other_engines: _Optional[_Iterable[str]] = ..., halted_restarts: _Optional[_Iterable[str]] = ..., not_serving: _Optional[_Iterable[str]] = ..., lost_names: _Optional[_Iterable[str]] = ..., halts: _Optional[_Iterable[_Union[WaitingRestart, _Mapping]]] = ..., deadlocked_restarts: _Optional[_Iterable[_Union[WaitingRestart, _Mapping]]] = ...) -> None: ...
 
 class ChangedSetting(_message.Message):
     __slots__ = ("key", "old", "new")

@@ -88,7 +88,9 @@ class ClusterVerbs:
             # The network has a link for every peer of its settings except this node.
             link = network.links[peer.name]
             if link.facts is not None:
-                shown.differences.extend(describe_mismatches(local_facts, link.facts))
+                mismatches = describe_mismatches(local_facts, link.facts)
+                shown.differences.extend(mismatches)
+                shown.differing_facts.extend(mismatches.values())
             reply.problems.extend(f"{peer.name}: {text}" for text in shown.differences)
             if shown.problem:
                 reply.problems.append(f"{peer.name}: {shown.problem}")

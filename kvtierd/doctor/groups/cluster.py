@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import ipaddress
 from collections.abc import Mapping
 from typing import Any
@@ -242,8 +243,7 @@ def check_nodes_agree(context: CheckContext) -> Outcome:
         return absent("no kvtierd of a cluster answers here")
     outcomes = []
     for peer in peers:
-        for text in peer.get("differences") or ():
-            what = str(text).partition(" ")[0]
+        for text, what in itertools.zip_longest(peer.get("differences", ()), peer.get("differing_facts", ())):
             difference = f"{peer.get('name')}: {text}"
             if what in MUST_MATCH:
                 outcomes.append(fail(difference))

@@ -85,3 +85,4 @@ class ChangeDescriber:
             )
             return
         reply.halted_restarts.extend(f"{unit}: {why}" for unit, why in reasons.items())
+        reply.halts.extend(pb.WaitingRestart(unit=unit, why=why) for unit, why in reasons.items())

@@ -6,7 +6,6 @@ import posixpath
 from collections.abc import Sequence
 
 from kvtierd.base.foreign import describe_exception
-from kvtierd.base.wording import HEADLESS_PART
 from kvtierd.plan.engines.launch import PlannedEngine
 from kvtierd.plan.gateway import GatewayContext, GatewayLaunch
 from kvtierd.plan.gateways.models import ServedModels, plan_served_models
@@ -254,7 +253,7 @@ def _why_no_worker(planned: PlannedEngine, model: str | None, *, disaggregated: 
     if model not in {None, engine.model}:
         return f"its model is {engine.model!r}, and the gateway serves {model!r}"
     if not planned.launch.serves_http:
-        return HEADLESS_PART
+        return "it is a part of an engine whose HTTP API is on another node"
     if disaggregated and engine.role == "both":
         return "the gateway pairs prefill and decode engines, and its role is both"
     if not disaggregated and engine.role != "both":

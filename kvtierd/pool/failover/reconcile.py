@@ -301,4 +301,4 @@ def _standby_reason(inputs: ReconcileInput) -> str:
     # A former master still has its own view until another node is elected.
     if view is not None and view.epoch >= leadership.epoch and view.master != inputs.node:
         master = view.master
-    return f"standby: {master} is the master" if master else f"standby: there is no master ({leadership.why})"
+    return f"{master} is the master" if master else f"there is no master ({leadership.why})"

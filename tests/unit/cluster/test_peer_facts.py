@@ -14,7 +14,7 @@ def changed(**fields):
 
 
 def test_nodes_that_fit_together_have_no_differences():
-    assert describe_mismatches(MINE, changed()) == ()
+    assert describe_mismatches(MINE, changed()) == {}
 
 
 @pytest.mark.parametrize(
@@ -29,7 +29,7 @@ def test_each_fact_that_must_agree_is_compared_and_both_values_are_named(field, 
 
 
 def test_a_node_without_members_can_still_adopt_the_ceilings():
-    assert describe_mismatches(MINE, changed(world_size=8, members_run=False)) == ()
+    assert describe_mismatches(MINE, changed(world_size=8, members_run=False)) == {}
 
 
 def test_a_hash_seed_comes_before_what_matters_less():
@@ -38,8 +38,8 @@ def test_a_hash_seed_comes_before_what_matters_less():
 
 
 def test_what_either_does_not_know_is_no_difference():
-    assert describe_mismatches(MINE, changed(hash_seed="", world_size=0)) == ()
-    assert describe_mismatches(NodeFacts("a"), changed()) == ()
+    assert describe_mismatches(MINE, changed(hash_seed="", world_size=0)) == {}
+    assert describe_mismatches(NodeFacts("a"), changed()) == {}
 
 
 def test_the_offset_is_exact_when_both_ways_take_as_long():

@@ -33,5 +33,5 @@ def test_what_runs_decides(own, peers, agreed):
 
 def test_other_ceilings_are_a_problem_only_once_both_nodes_use_them():
     mine = NodeFacts("a", world_size=256, max_rank_bytes=1 << 40, members_run=True)
-    assert describe_mismatches(mine, peer()) == ()
+    assert describe_mismatches(mine, peer()) == {}
     assert len(describe_mismatches(mine, peer(members_run=True))) == 2

@@ -66,14 +66,14 @@ def test_a_lease_that_has_ended_kills_even_if_nobody_said_so() -> None:
 
 def test_a_follower_kills_and_rests() -> None:
     found = reconcile(seen(FOLLOWER, meta=UP))
-    assert found == (KillMeta("standby: b is the master"), SuspendMeta("standby: b is the master"))
-    assert reconcile(seen(FOLLOWER)) == (SuspendMeta("standby: b is the master"),)
+    assert found == (KillMeta("b is the master"), SuspendMeta("b is the master"))
+    assert reconcile(seen(FOLLOWER)) == (SuspendMeta("b is the master"),)
 
 
 def test_a_former_master_does_not_name_itself_as_the_master() -> None:
     stepped_down = LeadershipState("follower", epoch=5, why="no majority")
     found = reconcile(seen(stepped_down, view=ClusterView(5, "a")))
-    assert found == (SuspendMeta("standby: there is no master (no majority)"),)
+    assert found == (SuspendMeta("there is no master (no majority)"),)
 
 
 def test_not_to_know_the_master_stops_nothing_and_starts_nothing() -> None:
