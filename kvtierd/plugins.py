@@ -196,11 +196,6 @@ def _load_plugin(
     return engines, checks, {gateway.name: BoundedGateway(gateway, _CALLS) for gateway in gateways}
 
 
-def required_driver_members(_api_version: int) -> tuple[str, ...]:
-    """Returns the attributes that an engine driver must have."""
-    return DRIVER_MEMBERS
-
-
 def _check_driver(driver: EngineDriver | GatewayDriver, members: tuple[str, ...]) -> None:
     """Raises ``PluginError`` if the driver lacks one of ``members`` or is written for an unsupported API."""
     missing = [name for name in members if not hasattr(driver, name)]

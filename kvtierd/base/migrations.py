@@ -8,11 +8,18 @@ Keep the imports light: the shim of a unit imports this.
 
 from __future__ import annotations
 
+import re
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from kvtierd.base.state_file import Content
+
+_MAX_PORT = 65535
+
+
+# -- plans and inventories
 
 
 def migrate_plan(plan: Content) -> Content:
@@ -99,3 +106,81 @@ def _with_interpreter_fault(install: Content) -> Content:
 def _hybrid_kind(kind_by_name: str) -> str:
     """Returns the kind that the name suggests, or else the hybrid kind from which the least follows."""
     return "window" if kind_by_name == "unknown" else kind_by_name
+
+
+# -- engines
+
+
+def migrate_engine_parts(content: Content) -> Content:
+    """Converts ``engine-parts.json`` to version 2: 0.3.0 stored no weights, and before 0.5.0 every run had served."""
+    defaults = {"has_served": True, "weights": ""}
+    return content | {"parts": {unit: defaults | fields for unit, fields in content["parts"].items()}}
+
+
+def migrate_identities(content: Content) -> Content:
+    """Converts ``identities.json`` to version 2: drops the ids of version 1, and names the version in 0.3.0's keys."""
+    started = {}
+    for unit, (digest, identity) in content.get("started", {}).items():
+        kept = {name: value for name, value in identity.items() if name not in {"weights", "shared"}}
+        started[unit] = [digest, {"version": 1} | kept]
+    return content | {"started": started}
+
+
+# -- rollouts and the gateway
+
+
+def migrate_changes(changes: Content) -> Content:
+    """Converts ``changes.json`` to version 2. A revision may have the specification of a run that 0.3.0 started."""
+    engines = {unit: _migrate_revisions(record) for unit, record in changes.get("engines", {}).items()}
+    return changes | {"engines": engines}
+
+
+def _migrate_revisions(record: Content) -> Content:
+    revisions = {name: record[name] for name in ("good", "starting") if record.get(name)}
+    return record | {name: each | {"spec": migrate_unit(each["spec"])} for name, each in revisions.items()}
+
+
+def migrate_restarts(restarts: Content) -> Content:
+    """Converts ``restarts.json`` to version 2: 0.4.0 named only the units that an apply had yet to restart.
+
+    Their requests name no run, so each restarts its unit only if that still differs from the plan.
+    """
+    if restarts.get("requests") is not None:
+        left_out = "it was started without its change"  # up to 0.6.0, only this reason marks such a request
+        requests = [{"was_left_out": each["reason"] == left_out} | each for each in restarts["requests"]]
+        return restarts | {"requests": requests}
+    request = {
+        "requester": "settings",
+        "reason": "its settings changed",
+        "cause": " ".join(restarts["applying"]),
+    }
+    return restarts | {"requests": [request | {"unit": unit} for unit in restarts.get("units", ())]}
+
+
+def migrate_gateway_workers(stored: Content) -> Content:
+    """Converts ``gateway-workers.json`` to version 2, without the invalid workers that 0.2.0 took from its peers."""
+    nodes = {
+        node: report | {"engines": [entry for entry in report["engines"] if _has_valid_worker(entry, node)]}
+        for node, report in stored["nodes"].items()
+    }
+    return stored | {"nodes": nodes}
+
+
+def _has_valid_worker(entry: Content, node: str) -> bool:
+    """Returns whether the entry has no worker, or one with valid ports and an id of this node."""
+    if (worker := entry.get("worker")) is None:
+        return True
+    ports = (worker["url"].rpartition(":")[2], str(worker.get("bootstrap_port") or 1))
+    has_valid_ports = all(port.isdecimal() and 0 < int(port) <= _MAX_PORT for port in ports)
+    return has_valid_ports and bool(re.fullmatch(rf"{re.escape(node)}/[!-~]+", worker["id"]))
+
+
+# -- results of benchmarks
+
+
+def migrate_bench_result(result: Content) -> Content:
+    """Marks a run on the reference engine as emulated. Up to 0.3.0 no run said so, and up to 0.6.0 none by ``--url``."""
+    source = (result.get("tiers") or {}).get("source", "")
+    if result.get("emulated") is None and source.endswith("read as refengine"):
+        return result | {"emulated": True}
+    return result

@@ -6,9 +6,15 @@ readers can do without needs neither.
 
 from __future__ import annotations
 
-from kvtierd.base.migrations import migrate_plan, migrate_unit
-from kvtierd.base.migrations_engines import migrate_engine_parts, migrate_identities
-from kvtierd.base.migrations_rollout import migrate_changes, migrate_gateway_workers, migrate_restarts
+from kvtierd.base.migrations import (
+    migrate_changes,
+    migrate_engine_parts,
+    migrate_gateway_workers,
+    migrate_identities,
+    migrate_plan,
+    migrate_restarts,
+    migrate_unit,
+)
 from kvtierd.base.state_file import StateFormat
 
 # In [paths] state

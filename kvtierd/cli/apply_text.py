@@ -124,7 +124,7 @@ def _describe_cached_blocks(reply: pb.ReloadReply) -> str:
 
 def _describe_request_risk(reply: pb.ReloadReply) -> str:
     """Returns "POSSIBLE" with a reason, or "none", for a change by which no request has to fail."""
-    if reply.halted_restarts:
+    if reply.halts:
         return "POSSIBLE if the restart is forced: a change has already failed on another engine"
     if reply.deadlocked_restarts:
         return "POSSIBLE: engines that trade places must be down at the same time"

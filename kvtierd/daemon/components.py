@@ -240,7 +240,7 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
 def _components_without_steps(parts: Wiring) -> list[Component]:
     node = parts.node
     return [
-        Component(name="fallback", topic=Topic.PLAN, problems=parts.settings_watch.problems),
+        Component(name="fallback", topic=Topic.PLAN, problems=lambda: [parts.settings_watch.problem]),
         Component(
             name="edited-options",
             topic=Topic.PLAN,
@@ -262,9 +262,7 @@ def _components_without_steps(parts: Wiring) -> list[Component]:
             change_notes=parts.gateway_keys.notes,
             cancel=parts.gateway_keys.job.cancel,
         ),
-        Component(
-            name="hugepages", topic=Topic.HOST, problems=lambda: node.hugepages.problem.splitlines()[:1]
-        ),
+        Component(name="hugepages", topic=Topic.HOST, problems=lambda: [*node.hugepages.problems()]),
         Component(
             name="membership",
             topic=Topic.CLUSTER,

@@ -98,8 +98,8 @@ class NodeDaemon:
             "daemon.started",
             f"kvtierd {__version__} started, {pluralize(len(adopted), 'running unit')} found",
         )
-        for problem in self.parts.settings_watch.problems():
-            node.events.add("error", "daemon.fallback", problem)
+        if problem := self.parts.settings_watch.problem:
+            node.events.add("error", "daemon.fallback", problem.text)
         service.notify_ready()
         self._watch_files()
         if self.parts.entry.needs_to_join:  # its address or certificate may come later

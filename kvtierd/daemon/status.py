@@ -166,7 +166,7 @@ def plan_problems(node: Node, backend_note: str) -> list[Problem | None]:
         hint = "to move them: kvtierctl stop --all, restart kvtierd, kvtierctl start --all"
         problems.append(OTHER_BACKEND(backend_note, hint=hint))
     if plan is not None:
-        problems += plan.left_out.values()
+        problems += plan.left_out_problems()
         problems += plan.ssd.problems() if plan.ssd else ()
     return problems
 

@@ -49,10 +49,6 @@ class SettingsWatch:
             subject=file,
         )
 
-    def problems(self) -> list[str]:
-        """Returns the line of ``problem``, if there is one."""
-        return [self.problem.text] if self.problem else []
-
     @property
     def note(self) -> str:
         """A status note if the last ``refresh`` found edits that are not in force; else "".

@@ -17,7 +17,7 @@ from kvtierd.plan.engine import API_VERSION, OLDEST_API_VERSION, EngineContext, 
 from kvtierd.plan.engine_profile import argument_problems
 from kvtierd.plan.engines.pool_options import argv_without_pool
 from kvtierd.plan.model import IDENTITY_MARK, Note, Refusal
-from kvtierd.plugins import deprecation_warnings, required_driver_members
+from kvtierd.plugins import DRIVER_MEMBERS, deprecation_warnings
 from kvtierd.testing.contexts import engine_context
 from kvtierd.testing.guard import watched
 from kvtierd.testing.subject import (
@@ -51,8 +51,7 @@ _UNKNOWN_ARG = "kvtierd-conformance-unknown"
 def members(subject: Subject) -> None:
     """The driver has all members of EngineDriver, with the declared types."""
     driver = subject.driver
-    member_names = required_driver_members(getattr(driver, "api_version", API_VERSION))
-    missing = [name for name in member_names if not hasattr(driver, name)]
+    missing = [name for name in DRIVER_MEMBERS if not hasattr(driver, name)]
     expect(not missing, f"the driver lacks {', '.join(missing)}")
     for name in ("name", "versions"):
         value = getattr(driver, name)
@@ -62,7 +61,7 @@ def members(subject: Subject) -> None:
         expect(type(value) is int, f"{name} is {value!r}, not a whole number")
     package: object = driver.package
     expect(package is None or (isinstance(package, str) and package), f"package is {package!r}")
-    for name in set(member_names) - set(_DATA_MEMBERS):
+    for name in set(DRIVER_MEMBERS) - set(_DATA_MEMBERS):
         expect(callable(getattr(driver, name)), f"{name} cannot be called")
 
 

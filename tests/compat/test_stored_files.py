@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from kvtierd.base.events import EventLog
-from kvtierd.base.migrations_engines import migrate_engine_parts
+from kvtierd.base.migrations import migrate_engine_parts
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import BOOT, GATEWAY_ACCESS, HEALING, RESTARTS, TRAFFIC, TRIAL
 from kvtierd.cluster import coordination

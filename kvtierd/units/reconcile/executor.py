@@ -150,7 +150,9 @@ class UnitExecutor:
         changed = spec is not managed.started_spec and managed.action is None
         if changed and process is not None and process.spec_digest == spec.digest:
             # The plan describes the installed engine, which may have been upgraded since this one started.
-            started_as = managed.started_spec.on_failed_load if managed.started_spec else "unknown"
+            # Without a record of the start, only the plan's worst case counts: that the engine keeps wrong blocks.
+            unrecorded = "ignores" if spec.on_failed_load == "ignores" else "unknown"
+            started_as = managed.started_spec.on_failed_load if managed.started_spec else unrecorded
             if spec.on_failed_load != started_as:
                 spec = spec.model_copy(update={"on_failed_load": started_as})
             started = managed.started_spec

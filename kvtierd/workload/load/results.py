@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import IO, Any, Final
 
 from kvtierd.base.files import PRIVATE_MODE, write_atomic
-from kvtierd.base.migrations_workload import migrate_bench_result
+from kvtierd.base.migrations import migrate_bench_result
 from kvtierd.base.text_files import TextFileError, read_json, read_lines, reraise_file_errors
 from kvtierd.errors import KvtierError, StateError, WorkloadError
 from kvtierd.workload.load.measure import RequestRecord

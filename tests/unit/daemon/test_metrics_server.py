@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from kvtierd.base.http import http_request
+from kvtierd.base.problems import Problem
 from kvtierd.base.wording import with_unit_names
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.control.messages import message_dict
@@ -60,7 +61,7 @@ class ServerDriver:
         self.clock = 100.0
         monkeypatch.setattr(server_module, "monotonic_seconds", lambda: self.clock)
         monkeypatch.setattr(server_module, "unix_seconds", lambda: 1e9)
-        self.node = make_node(directory, plan_problem="a problem")
+        self.node = make_node(directory, plan_problem=Problem("a.b", "a problem"))
         table = ComponentTable()
         table.fill(
             [Component(name="plan", problems=lambda: plan_problems(self.node, ""), notes=lambda: ["a note"])]

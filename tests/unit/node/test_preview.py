@@ -172,10 +172,12 @@ async def test_the_preview_does_not_wait_for_weights_that_hang(lab, monkeypatch)
     assert "was not found out" in await lab.dry_run()
 
 
-@pytest.mark.parametrize("field", ["other_engines", "halted_restarts"])
-def test_no_promise_is_made_while_other_engines_are_in_trouble(field):
+@pytest.mark.parametrize(
+    "trouble", [{"other_engines": ["trouble on b"]}, {"halts": [{"unit": A, "why": "trouble on b"}]}]
+)
+def test_no_promise_is_made_while_other_engines_are_in_trouble(trouble):
     assert "  failed requests   none" in cost_lines(pb.ReloadReply(stale_units=[A]))
-    lines = cost_lines(pb.ReloadReply(stale_units=[A], **{field: ["trouble on b"]}))
+    lines = cost_lines(pb.ReloadReply(stale_units=[A], **trouble))
     assert "\n".join(lines) == Mentions("trouble on b", "failed requests   POSSIBLE")
 
 

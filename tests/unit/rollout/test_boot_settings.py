@@ -84,7 +84,8 @@ class Host:
 
     async def problems(self):
         await self.watch.refresh()
-        return [*self.watch.problems(), *filter(None, (self.node.plan_problem, self.watch.note))]
+        problems = filter(None, (self.watch.problem, self.node.plan_problem))
+        return [*(problem.text for problem in problems), *filter(None, [self.watch.note])]
 
 
 @pytest.fixture

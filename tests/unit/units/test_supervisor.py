@@ -248,6 +248,20 @@ async def test_a_running_engine_does_not_learn_to_recompute_from_a_later_plan(wo
     assert world.supervisor.running_spec(world.plan[0]).on_failed_load == "ignores"
 
 
+@pytest.mark.parametrize(("planned", "assumed"), [("ignores", "ignores"), ("recomputes", "unknown")])
+async def test_without_a_record_of_its_start_only_the_plans_bad_news_counts(
+    world, tmp_path, planned, assumed
+):
+    world.plan = [spec(on_failed_load=planned)]
+    await world.steps()
+    (record,) = tmp_path.rglob("started-*.json")
+    record.unlink()
+    world.supervisor = world.new_supervisor()
+    await world.supervisor.adopt()
+    await world.steps()
+    assert world.supervisor.running_spec(world.plan[0]).on_failed_load == assumed
+
+
 async def test_a_running_engine_gets_no_guard_from_a_later_plan(world):
     guard = EnginePatch(name="guard", marker_name="report.json", harm="harm", guards_pool=True)
     for patches in ((), (guard,)):
