@@ -64,7 +64,7 @@ class StartPreconditions:
         # The instance of the MetaService that last passed ``check_meta``.
         self._meta_verified: str | None = None
 
-    def problems(self) -> list[Problem | str]:
+    def problems(self) -> list[Problem]:
         """Returns the problems that the watch of the cards and doctor's checks have found."""
         return [*self.cards.problems(), *self.start_checks.problems()]
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Final, Literal
 
 from kvtierd.base.clock import monotonic_seconds
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job
 from kvtierd.checks import Check, CheckContext, units_at_fault
 from kvtierd.doctor.run import CheckResult, run_checks
@@ -18,6 +19,7 @@ RESULT_MAX_AGE_SECONDS: Final = 60.0
 RECHECK_FAILED_SECONDS: Final = 5.0
 FIRST_RUN_WAIT_SECONDS: Final = 4.0
 """How long a first start waits for the first run."""
+CHECK_FAILED: Final = ProblemKind("doctor.failed", "One of doctor's checks fails, and keeps units from starting.")
 
 EmitEvent = Callable[[Literal["info", "error"], str, str], object]
 """Severity, kind and text of an event."""
@@ -60,9 +62,8 @@ class StartChecks:
         """Starts the first run early, so that a MetaService needed for a failover does not wait for it."""
         self._refresh_if_stale(RESULT_MAX_AGE_SECONDS)
 
-    def problems(self) -> list[str]:
-        """Returns one status line for each failed check."""
-        return [f"doctor {result.check.id}: {result.outcome.found}" for result in self._failed]
+    def problems(self) -> list[Problem]:
+        return [_describe_failure(result) for result in self._failed]
 
     def is_blocked(self, kind: str, unit_id: str) -> bool:
         """Returns whether a check that failed in the last run keeps this unit from starting."""
@@ -113,6 +114,12 @@ class StartChecks:
             self._emit("info", "doctor.mended", f"{name}: passes again")
         self._failed = failed
         self._ended_at = self._now()
+
+
+def _describe_failure(result: CheckResult) -> Problem:
+    check = result.check
+    hint = result.outcome.fix or check.fix
+    return CHECK_FAILED(f"doctor {check.id}", cause=result.outcome.found, hint=hint, subject=check.id)
 
 
 def _is_unit_blocked(failure: CheckResult, kind: str, unit_id: str) -> bool:

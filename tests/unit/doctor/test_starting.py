@@ -58,7 +58,7 @@ async def test_a_failed_check_holds_the_start_until_it_is_mended(tmp_path):
     lab.checks.poll_start_blocker("engine")
     await lab.settle()
     assert lab.checks.poll_start_blocker("engine") == Mentions("x.c0", "no driver", "fix it")
-    assert lab.checks.problems() == ["doctor x.c0: no driver"]
+    assert [(each.subject, each.cause) for each in lab.checks.problems()] == [("x.c0", "no driver")]
     assert lab.told == [("error", "doctor.failed", Mentions("x.c0", "no driver", "engine", "fix it"))]
     lab.checks.poll_start_blocker("engine")
     assert lab.runs == 1  # not in every round
