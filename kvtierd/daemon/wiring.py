@@ -597,7 +597,7 @@ class Wiring:
                 await self.multi_host.wait_for_partners_to_end(spec.id)
 
     def _why_not_restart(self, restart: Restart) -> str | None:
-        """Returns why a failed safeguard, the engine's new place, its other parts or a joining rank defer a restart.
+        """Returns why a safeguard, a refused peer, the engine's new place or parts, or a joining rank defer a restart.
 
         A failed safeguard defers no crashed or frozen unit. The first wait for a rank starts a time limit and adds an
         event.
@@ -607,6 +607,9 @@ class Wiring:
         is_planned_stop = view is not None and view.pid is not None and restart.requester != "watchdog"
         if is_planned_stop and (why := self.table.why_planned_stops_wait()):
             return why
+        # Its facts are dropped, so it may be restarting the only other engine.
+        if is_planned_stop and (refusals := self.node.membership.network.too_old_peers()):
+            return refusals[0].text
         why = self.moves.why_not_restart(restart) or self.multi_host.why_not_restart(restart)
         return why or self.joins.defer_restart_if_joining(restart)
 

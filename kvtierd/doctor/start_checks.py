@@ -19,7 +19,9 @@ RESULT_MAX_AGE_SECONDS: Final = 60.0
 RECHECK_FAILED_SECONDS: Final = 5.0
 FIRST_RUN_WAIT_SECONDS: Final = 4.0
 """How long a first start waits for the first run."""
-CHECK_FAILED: Final = ProblemKind("doctor.failed", "One of doctor's checks fails, and keeps units from starting.")
+CHECK_FAILED: Final = ProblemKind(
+    "doctor.failed", "One of doctor's checks fails, and keeps units from starting."
+)
 
 EmitEvent = Callable[[Literal["info", "error"], str, str], object]
 """Severity, kind and text of an event."""

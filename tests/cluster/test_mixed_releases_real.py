@@ -88,6 +88,9 @@ def test_the_release_before_is_refused_as_peer_and_as_endpoint_until_the_step_is
         assert f"a runs {TOO_OLD_RELEASE}" in kvtierctl(new, "peers", code=1)
         assert json.loads(kvtierctl(old, "status", "--json", code=1))["error"]["code"] == TOO_OLD.code
         assert lab.master() == "a"
+        deferred = new.kvtierctl("restart", ENGINE, "--wait", "3")
+        assert (deferred.returncode, new.pid(ENGINE)) == (1, engines[1])
+        assert f"a runs {TOO_OLD_RELEASE}" in deferred.stderr
 
         units = [unit.pid for unit in old.status().units]
         lab.start_release("a", "checkout")
@@ -98,6 +101,8 @@ def test_the_release_before_is_refused_as_peer_and_as_endpoint_until_the_step_is
 
         lab.run_release("a", PREVIOUS_RELEASE)
         wait_until(lambda: refused_peers(new) == [], 30, lab.told)
+        wait_until(lambda: new.pid(ENGINE) not in {0, engines[1]}, 60, lab.told)  # the deferred restart
+        engines[1] = new.pid(ENGINE)
         lab.wait_well()
         kvtierctl(old, "restart", "endpoint")
         lab.wait_well()

@@ -8,7 +8,8 @@ import sys
 
 import pytest
 
-from tests.support.releases import BEFORE_0_3, RELEASES, unpack
+from kvtierd.base.releases import PREVIOUS_RELEASE
+from tests.support.releases import unpack
 
 LAUNCHERS = (
     "kvtierd.daemon.__main__",
@@ -36,9 +37,8 @@ def test_a_released_launcher_is_where_it_was(module):
 
 
 @pytest.fixture(scope="module")
-def sources(tmp_path_factory):
-    directory = tmp_path_factory.mktemp("releases")
-    return {version: unpack(version, directory / version) for version in RELEASES}
+def source(tmp_path_factory):
+    return unpack(PREVIOUS_RELEASE, tmp_path_factory.mktemp("release") / "source")
 
 
 def is_importable(module, name):
@@ -51,9 +51,8 @@ def is_importable(module, name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", [version for version in RELEASES if version not in BEFORE_0_3])
-def test_what_a_running_release_starts_is_there_after_the_upgrade(sources, version):
-    code = "".join(path.read_text() for path in sources[version].glob("kvtierd/**/*.py"))
+def test_what_a_running_release_starts_is_there_after_the_upgrade(source):
+    code = "".join(path.read_text() for path in source.glob("kvtierd/**/*.py"))
     programs = set(re.findall(r'"-m", "(kvtierd[\w.]+)"', code))
     functions = set(re.findall(r"; from (kvtierd[\w.]+) import (\w+);", code))
     assert "kvtierd.endpoint.relay_process" in programs
@@ -63,19 +62,16 @@ def test_what_a_running_release_starts_is_there_after_the_upgrade(sources, versi
 
 
 @pytest.mark.slow
-def test_a_relay_process_that_an_older_endpoint_starts_says_what_to_do(sources):
-    channel = (sources["0.4.0"] / "kvtierd/endpoint/peers/channel.py").read_text()
-    (channel_version,) = re.findall(r"^CHANNEL_VERSION = (\d+)", channel, re.MULTILINE)
-    argv = [sys.executable, "-P", "-m", "kvtierd.endpoint.relay_process", channel_version]
+def test_a_relay_process_that_an_endpoint_of_another_version_starts_says_what_to_do():
+    argv = [sys.executable, "-P", "-m", "kvtierd.endpoint.relay_process", "0"]
     ended = subprocess.run(argv, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=60)
     assert (ended.returncode, "restart the endpoint" in ended.stderr) == (1, True)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("version", RELEASES)
-def test_what_a_releases_plugins_could_import_is_still_there(sources, version):
+def test_what_a_releases_plugins_could_import_is_still_there(source):
     """The guide allows the modules that define the names of ``plugin_api``, and authors copy from our own plugins."""
-    files = [*sources[version].glob("plugins/*/src/**/*.py"), *sources[version].glob("kvtierd/plugin_api.py")]
+    files = [*source.glob("plugins/*/src/**/*.py"), *source.glob("kvtierd/plugin_api.py")]
     imported = {
         (node.module, alias.name)
         for path in files

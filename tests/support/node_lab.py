@@ -161,7 +161,14 @@ def make_applier(node):
 def join_cluster(node, leadership, /, *, coordinator=(), **network):
     """Makes the node a member of a cluster whose coordinator and network are stand-ins, with these attributes."""
     cache = SimpleNamespace(newest=None, age_seconds=lambda: 0.5)
-    usual = {"node": "a", "links": {}, "problem": "", "mismatches_by_peer": dict, "leader_cache": cache}
+    usual = {
+        "node": "a",
+        "links": {},
+        "problem": "",
+        "mismatches_by_peer": dict,
+        "too_old_peers": list,
+        "leader_cache": cache,
+    }
     usual |= {"settings": node.settings.cluster, "link": lambda name: node.membership.network.links[name]}
     node.membership.join(
         SimpleNamespace(

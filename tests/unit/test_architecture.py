@@ -34,6 +34,7 @@ def test_a_class_name_means_one_thing():
         if "_pb2" not in file.name:
             for name in re.findall(r"^class ([A-Z]\w*)", file.read_text(), re.MULTILINE):
                 modules[name].append(str(file.relative_to(ROOT)))
+    modules["Problem"].remove("kvtierd/testing/checks.py")  # the conformance kit's is a released name
     assert {name: files for name, files in modules.items() if len(files) > 1} == {}
 
 

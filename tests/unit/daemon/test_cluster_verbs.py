@@ -156,8 +156,8 @@ async def test_a_target_that_cannot_be_the_master_changes_nothing(
 
 async def test_a_target_that_does_not_fit_is_refused_with_what_differs(tmp_path: Path) -> None:
     cluster = FakeCluster(tmp_path)
-    cluster.node.membership.network.links["b"].facts = NodeFacts("b", memcache_version="1.2.0", world_size=32)  # type: ignore[union-attr]
-    with raises_code(ClusterError, "cluster.not-fit", "world_size", "32", "16", "memcache_version"):
+    cluster.node.membership.network.links["b"].facts = NodeFacts("b", memcache_version="1.2.0")  # type: ignore[union-attr]
+    with raises_code(ClusterError, "cluster.not-fit", "memcache_version", "1.2.0", "1.3.0"):
         await cluster.verbs.switchover("b", 5.0)
 
 
@@ -198,7 +198,7 @@ async def test_without_a_cluster_there_is_nothing_to_switch(tmp_path: Path) -> N
 def test_peers_tell_who_is_who_and_what_is_wrong(tmp_path: Path) -> None:
     cluster = FakeCluster(tmp_path)
     cluster.answers.discard("c")
-    cluster.node.membership.network.links["b"].facts = NodeFacts("b", world_size=32)  # type: ignore[union-attr]
+    cluster.node.membership.network.links["b"].facts = NodeFacts("b", memcache_version="1.2.0")  # type: ignore[union-attr]
     reply = cluster.verbs.peers()
     assert (reply.role, reply.master, reply.epoch, reply.since) == ("master", "a", 4, 1000.0)
     assert [(p.name, p.this_node, p.voter) for p in reply.peers] == [
@@ -207,7 +207,7 @@ def test_peers_tell_who_is_who_and_what_is_wrong(tmp_path: Path) -> None:
     assert reply.peers[1].clock_offset_seconds == 0.25
     assert not reply.peers[0].HasField("last_contact_seconds")
     assert [p.split(":")[0] for p in reply.problems] == ["b", "c"]
-    assert "world_size" in reply.problems[0]
+    assert list(reply.peers[1].differing_facts) == ["memcache_version"]
     assert "no route" in reply.problems[1]
 
 

@@ -131,10 +131,6 @@ def test_what_runs_counts_and_not_what_is_planned(tmp_path):
 
     node.supervisor.running_spec = lambda _: spec_of(model="/w/v1")
     assert weights() == ["/w/v1"]
-    node.supervisor.running_spec = lambda _: unit_spec(UNIT)  # as 0.3 has stored it
-    assert weights() == ["/w/v2"]
-    node.supervisor.change(UNIT, stale=True)
-    assert weights() == []
     node.supervisor.show(UNIT, "stopped", pid=None)
     assert weights() == []
 

@@ -145,9 +145,9 @@ async def test_show_has_the_policy_what_it_changed_and_what_is_wrong(
     node.adjusted = Adjustments(evict_high=80, evict_low=70, holders=(AddedHolder(index=0, dram_bytes=GIB),))
     reply = await verbs.show()
     assert json.loads(reply.policy_json) == node.settings.policy.model_dump(mode="json")
-    assert json.loads(reply.adjustments_json) == {
-        "evict_high": 80, "evict_low": 70, "holders": [{"index": 0, "dram_bytes": GIB}],
-    }  # fmt: skip
+    shown = json.loads(reply.adjustments_json)
+    assert (shown["evict_high"], shown["evict_low"]) == (80, 70)
+    assert shown["holders"] == [{"index": 0, "dram_bytes": GIB}]
     assert list(reply.problems) == []
     (node.state_dir / ADJUSTMENTS.name).write_text("{")
     controller.journal.problem = "the disk is full"

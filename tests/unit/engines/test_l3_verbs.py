@@ -89,7 +89,9 @@ async def test_only_what_a_rule_has_detached_is_a_problem_until_the_advice_is_fo
     await verbs.switch("e", on=False, wait_seconds=5)
     assert verbs.problems() == []
     await verbs.switch("e", on=False, wait_seconds=5, by="the policy")
-    assert verbs.problems() == [InOrder(ID, "a rule has detached", "kvtierctl why", "l3 attach engine-e")]
+    assert [problem.text for problem in verbs.problems()] == [
+        InOrder(ID, "a rule has detached", "kvtierctl why", "l3 attach engine-e")
+    ]
     await verbs.switch("e", on=True, wait_seconds=5)
     assert verbs.problems() == []
 

@@ -250,8 +250,9 @@ async def test_a_running_engine_does_not_learn_to_recompute_from_a_later_plan(wo
 
 @pytest.mark.parametrize(("planned", "assumed"), [("ignores", "ignores"), ("recomputes", "unknown")])
 async def test_without_a_record_of_its_start_only_the_plans_bad_news_counts(
-    world, tmp_path, planned, assumed
+    make_world, tmp_path, planned, assumed
 ):
+    world = make_world(state_dir=tmp_path)
     world.plan = [spec(on_failed_load=planned)]
     await world.steps()
     (record,) = tmp_path.rglob("started-*.json")
