@@ -105,7 +105,7 @@ class UnitOperations:
             # The other nodes would wait for ever for their parts to be emptied.
             why = "nothing shows that its parts on other hosts are empty"
             raise UnitError("it cannot be flushed", why=why, code="engine.not-flushed")
-        # An engine that a release before 0.6 has started may have a server for each rank, which only the plan shows.
+        # The record of a long-running engine may lack the servers of its ranks, which the plan shows.
         talk = planned.talk if planned and planned.talk and planned.talk.rank_urls else spec.talk
         async with self._node.supervisor.hold_probes(unit_id):
             await flush_caches(

@@ -195,17 +195,16 @@ def _without_start_error(view: UnitView) -> UnitView:
 def stopped_engine_notes(node: Node) -> list[str]:
     """Returns a line with the command for the engines that an operator has stopped, since no apply starts them."""
     views = node.supervisor.views()
-    stopped = [view for view in views if view.state is UnitState.STOPPED]
     unsuspended = [view for view in views if not node.supervisor.is_suspended(view.id)]
     names = [
         unit_name(view.id)
         for view in unsuspended
         if view.kind == "engine" and view.state is UnitState.STOPPED
     ]
+    if node.is_stopped:
+        return ["all units are stopped; kvtierctl start --all"]
     if not names or partial_stop_problems(unsuspended):
         return []
-    if len(stopped) == len(views):
-        return ["all units are stopped; kvtierctl start --all"]
     return [f"stopped by an operator: {join_names(names)}; kvtierctl start {' '.join(names)}"]
 
 

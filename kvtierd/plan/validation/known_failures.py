@@ -28,6 +28,7 @@ class _FailingCombination(NamedTuple):
     """A combination of versions that fails or may fail.
 
     ``refusal.message`` identifies it, and so names no engine: a renamed engine or a replica brings nothing new.
+    Stored plans have it in ``tolerated_failures``, so rewording it takes a migration.
     """
 
     refusal: Refusal
