@@ -151,7 +151,7 @@ def test_what_was_stopped_stays_stopped(node: Upgraded) -> None:
 def test_the_pause_and_its_reason(node: Upgraded) -> None:
     status = node.status()
     assert status.paused
-    assert "paused by an operator: its DIMMs are being replaced; kvtierctl resume" in status.problems
+    assert "paused by an operator: its DIMMs are being replaced; kvtierctl resume" in status.notes
 
 
 def test_events(node: Upgraded) -> None:
@@ -209,9 +209,7 @@ def test_a_node_of_0_2_0_with_a_gateway() -> None:
         wait_until(lambda: has_policy(upgraded), 60, upgraded.describe)
         status = upgraded.status()
         assert {unit.id for unit in status.units} == set(units)
-        assert (
-            "paused by an operator: sample: its DIMMs are being replaced; kvtierctl resume" in status.problems
-        )
+        assert "paused by an operator: sample: its DIMMs are being replaced; kvtierctl resume" in status.notes
         assert [event.message for event in upgraded.client.events()][: len(events)] == events
         assert [(a.rule, a.state) for a in upgraded.client.why(last=20).actions] == [
             ("thresholds", "done"), ("pool-small", "done")

@@ -278,11 +278,8 @@ class Cluster:
 
 
 def _of_the_missing(problem: str) -> bool:
-    """Whether the problem is one that the test has made: a node that is down, a pause, or a mix of releases."""
-    return any(
-        text in problem
-        for text in ("not heard of", "cannot be reached", "paused by an operator", "fine during an upgrade")
-    )
+    """Whether the problem is one that the test has made: a node that is down, or a mix of releases."""
+    return any(text in problem for text in ("not heard of", "cannot be reached", "fine during an upgrade"))
 
 
 def hits(lab: Cluster, writer: str, reader: str) -> bool:

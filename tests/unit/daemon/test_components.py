@@ -94,6 +94,21 @@ async def test_a_failing_step_holds_back_at_most_the_planned_stops(lab, name):
 
 
 @pytest.mark.slow
+async def test_a_pause_is_a_note_and_a_fault_during_it_is_a_problem(lab):
+    before = list((await lab.status()).problems)
+    lab.node.paused = "firmware"
+    status = await lab.status()
+    assert list(status.problems) == before
+    assert InOrder("paused", "firmware", "kvtierctl resume") in status.notes
+    assert InOrder("paused", "firmware") in lab.daemon.parts.table.change_notes()
+    lab.backend.end(ENGINE.id)
+    await lab.run_until(lambda: lab.state(ENGINE.id) == "backoff")
+    assert ("unit.backoff", ENGINE.id) in [
+        (each.code, each.unit) for each in (await lab.status()).problem_records
+    ]
+
+
+@pytest.mark.slow
 async def test_no_engine_leaves_service_while_supervision_fails(lab):
     end_fault = await break_step(lab, "supervisor")
     restart = ask_for_restart(lab)

@@ -59,6 +59,7 @@ def test_values():
     assert value(state, "kvtierd_unit_state", unit="kvtier-engine-e1", kind="engine", state="degraded") == 1
     assert value(state, "kvtierd_unit_state", unit="kvtier-engine-e1", kind="engine", state="ready") == 0
     assert value(state, "kvtierd_picture_age_seconds") == 1.0
+    assert value(state, "kvtierd_problem", code="card.unfit", unit="") == 1
     assert value(state, "kvtierd_cluster_is_master") == 1
     assert value(state, "kvtierd_build_info", version="0.6.0", node="host-0") == 1
 
