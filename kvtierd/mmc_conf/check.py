@@ -36,7 +36,6 @@ def check_meta(
     *,
     path_info: PathLookup | None = None,
     allow_exposed: bool = False,
-    assume_version: str | None = None,
 ) -> tuple[ConfProblem, ...]:
     """Returns the errors and warnings of an mmc-meta.conf, sorted by line.
 
@@ -45,14 +44,11 @@ def check_meta(
         version: The MemCache that will read it.
         path_info: Looks a path up (symbolic links, missing files); None: paths are judged by their text alone.
         allow_exposed: An HTTP service or port that other hosts can reach is only a warning.
-        assume_version: The known version whose conf keys to use when ``version`` is unknown.
 
     Raises:
-        ConfError: ``conf.version``, when the version is unknown and nothing is assumed.
+        ConfError: ``conf.version``, when the version is unknown.
     """
-    view, problems = _parse_and_check_lines(
-        data, "meta", resolve_version(version, assume=assume_version), path_info
-    )
+    view, problems = _parse_and_check_lines(data, "meta", resolve_version(version), path_info)
     if view is not None:
         if not view.entries and all(problem.severity == "warning" for problem in problems):
             problems.append(all_defaults_warning(view))
@@ -67,7 +63,6 @@ def check_local(
     *,
     path_info: PathLookup | None = None,
     a3: bool = False,
-    assume_version: str | None = None,
 ) -> tuple[ConfProblem, ...]:
     """Returns the errors and warnings of an mmc-local.conf, sorted by line.
 
@@ -75,9 +70,7 @@ def check_local(
 
     The other arguments and the error are those of ``check_meta``.
     """
-    view, problems = _parse_and_check_lines(
-        data, "local", resolve_version(version, assume=assume_version), path_info
-    )
+    view, problems = _parse_and_check_lines(data, "local", resolve_version(version), path_info)
     if view is not None:
         check_local_rules(view, a3=a3)
         problems += view.problems
@@ -97,22 +90,22 @@ def _parse_and_check_lines(
     if not parsed.readable:
         return None, problems
     first_entries: dict[str, ConfEntry] = {}
+    supported_entries: dict[str, ConfEntry] = {}
     for entry in parsed.entries:
         if len(problems) >= MAX_PROBLEMS:
             problems.append(_limit_reached_problem(entry))
             break
-        spec = _check_key(entry, kind, version, problems)
+        spec = find_key_spec(kind, entry.key)
+        if spec is None or not spec.is_known_in(version):
+            problems.append(_unknown_key_problem(entry, spec, kind, version))
+            spec = None
         if entry.key in first_entries:
             problems.append(_duplicate_key_problem(first_entries[entry.key], entry))
             continue
         first_entries[entry.key] = entry
         if spec is not None:
+            supported_entries[entry.key] = entry
             problems += check_value(spec, entry, kind, version, path_info)
-    supported_entries = {
-        key: entry
-        for key, entry in first_entries.items()
-        if (spec := find_key_spec(kind, key)) and spec.is_known_in(version)
-    }
     return ConfView(kind, version, supported_entries, path_info=path_info), problems
 
 
@@ -135,17 +128,6 @@ def _duplicate_key_problem(first: ConfEntry, second: ConfEntry) -> ConfProblem:
         f"remove line {first.line} or line {second.line}",
         column=second.column,
     )
-
-
-def _check_key(
-    entry: ConfEntry, kind: FileKind, version: MmcVersion, problems: list[ConfProblem]
-) -> KeySpec | None:
-    """Returns the conf key's spec if this release knows it in this file; else adds a problem and returns ``None``."""
-    spec = find_key_spec(kind, entry.key)
-    if spec is not None and spec.is_known_in(version):
-        return spec
-    problems.append(_unknown_key_problem(entry, spec, kind, version))
-    return None
 
 
 def _unknown_key_problem(

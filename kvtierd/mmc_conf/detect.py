@@ -7,7 +7,6 @@ import unicodedata
 
 from kvtierd.mmc_conf.attributes import META_ATTRIBUTES, STORAGE_ATTRIBUTES
 from kvtierd.mmc_conf.keys import CONF_KEYS
-from kvtierd.mmc_conf.ubsio import UBSIO_KEYS
 
 SETTINGS_TABLES = (
     "node",
@@ -35,8 +34,8 @@ _LINE_KEY = re.compile(r"^(?:export )?[\"']?([\w.]+)[\"']? *[=:]", re.MULTILINE)
 _JSON_KEY = re.compile(
     r"(?:^|[{,]) *[\"'\u201c\u201d\u2018]?([\w.]+)[\"'\u201c\u201d\u2019]? *:", re.MULTILINE
 )
-_META_KEYS = {spec.name for spec in (*CONF_KEYS, *UBSIO_KEYS) if "meta" in spec.kinds}
-_LOCAL_KEYS = {spec.name for spec in (*CONF_KEYS, *UBSIO_KEYS) if "local" in spec.kinds}
+_META_KEYS = {spec.name for spec in CONF_KEYS if "meta" in spec.kinds}
+_LOCAL_KEYS = {spec.name for spec in CONF_KEYS if "local" in spec.kinds}
 # A file with one of these is meant for MemCache, even if it also has another program's keys.
 _MEMCACHE_JSON_KEYS = frozenset({"meta_service_url", "config_store_url", "dram_size"})
 # The first match wins: vLLM's argument may embed LMCache's keys, and both may embed Mooncake's.

@@ -43,9 +43,9 @@ class _JsonError(Exception):
 
 def parse_json_object(data: bytes) -> tuple[tuple[JsonMember, ...], tuple[ConfProblem, ...]]:
     """Returns a JSON object's members in order and no problem, or no members and the first problem. Never raises."""
-    text, problem = _decode(data)
-    if text is None:
-        return (), (problem,) if problem else ()
+    text = _decode(data)
+    if isinstance(text, ConfProblem):
+        return (), (text,)
     starts = [0, *(match.end() for match in re.finditer("\n", text))]
 
     def line_and_column(position: int) -> tuple[int, int]:
@@ -60,35 +60,25 @@ def parse_json_object(data: bytes) -> tuple[tuple[JsonMember, ...], tuple[ConfPr
     return tuple(JsonMember(name, value, *line_and_column(position)) for name, value, position in members), ()
 
 
-def _decode(data: bytes) -> tuple[str | None, ConfProblem | None]:
-    """Returns the UTF-8 text and ``None``, or ``None`` and the problem with the file's size or encoding."""
-
-    def make_problem(code: str, message: str, hint: str, line: int | None = 1) -> ConfProblem:
-        return ConfProblem(line, None, code, message, hint)
-
+def _decode(data: bytes) -> str | ConfProblem:
+    """Returns the UTF-8 text, or the problem with the file's size or encoding."""
     if len(data) > MAX_JSON_BYTES:
-        size = f"the file has {len(data)} bytes"
-        return None, make_problem(
-            "file-too-big", size, "a configuration has a few hundred bytes: is this the right file?", None
-        )
+        hint = "a configuration has a few hundred bytes: is this the right file?"
+        return ConfProblem(None, None, "file-too-big", f"the file has {len(data)} bytes", hint)
     if data.startswith(b"\xef\xbb\xbf"):
-        return None, make_problem(
-            "bom",
-            "the file begins with a byte order mark; SGLang refuses it",
-            "save the file as UTF-8 without a byte order mark",
-        )
+        message = "the file begins with a byte order mark; SGLang refuses it"
+        return ConfProblem(1, None, "bom", message, "save the file as UTF-8 without a byte order mark")
     try:
         text = data.decode("utf-8")
     except UnicodeDecodeError as error:
         line = data[: error.start].count(b"\n") + 1
         message = f"byte 0x{data[error.start]:02x} is not UTF-8; SGLang refuses the file"
-        return None, make_problem("encoding", message, "save the file as UTF-8", line)
+        return ConfProblem(line, None, "encoding", message, "save the file as UTF-8")
     if "\x00" in text:
+        line = text[: text.index("\x00")].count("\n") + 1
         message = "the file contains NUL bytes: it is not UTF-8 text"
-        return None, make_problem(
-            "encoding", message, "save the file as UTF-8", text[: text.index("\x00")].count("\n") + 1
-        )
-    return text, None
+        return ConfProblem(line, None, "encoding", message, "save the file as UTF-8")
+    return text
 
 
 def _skip_whitespace(text: str, position: int) -> int:

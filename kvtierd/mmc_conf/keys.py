@@ -10,8 +10,9 @@ Where the facts come from:
   measured by setting one of the two;
 * hot reload: measured on 1.3.0. That 1.1.3 to 1.2.1 reload the addresses of the local file is inferred from their
   ``dynamic_config`` keys;
-* ``ubsio.*``: the names are those in libbio_server.so of 1.2.0 and 1.3.0, types and ranges are those of UBS IO's
-  configuration reference. MemCache accepts any ``ubsio.*`` key unchecked, also in the meta file, where it does nothing;
+* ``ubsio.*``: the names are those in libbio_server.so of 1.2.0 and 1.3.0, types, ranges and defaults are those of
+  UBS IO's configuration reference for one host. From 1.2 on, MemCache accepts any ``ubsio.*`` key unchecked, also in
+  the meta file, where it does nothing;
 * ``ock.mmc.rewarm.dram_watermark`` exists in 1.2.0 only. No other ``ock.mmc.rewarm.*`` key was ever released.
 """
 
@@ -52,10 +53,8 @@ def _fixed_default(default: str | None) -> tuple[tuple[MmcVersion, str | None], 
     return ((V1_0, default),)
 
 
-def _bool_spec(
-    name: str, kinds: tuple[FileKind, ...], since: MmcVersion, default: str = "false", note: str = ""
-) -> KeySpec:
-    return KeySpec(name, kinds, ValueType.BOOL, since, defaults=_fixed_default(default), note=note)
+def _bool_spec(name: str, kinds: tuple[FileKind, ...], since: MmcVersion, default: str = "false") -> KeySpec:
+    return KeySpec(name, kinds, ValueType.BOOL, since, defaults=_fixed_default(default))
 
 
 def _int_spec(
@@ -65,12 +64,9 @@ def _int_spec(
     low: int,
     high: int,
     default: int | None,
-    note: str = "",
 ) -> KeySpec:
     text = None if default is None else str(default)
-    return KeySpec(
-        name, kinds, ValueType.INT, since, defaults=_fixed_default(text), low=low, high=high, note=note
-    )
+    return KeySpec(name, kinds, ValueType.INT, since, defaults=_fixed_default(text), low=low, high=high)
 
 
 def _choice_spec(
@@ -81,10 +77,8 @@ def _choice_spec(
     )
 
 
-def _text_spec(
-    name: str, kinds: tuple[FileKind, ...], since: MmcVersion, default: str = "", note: str = ""
-) -> KeySpec:
-    return KeySpec(name, kinds, ValueType.TEXT, since, defaults=_fixed_default(default), note=note)
+def _text_spec(name: str, kinds: tuple[FileKind, ...], since: MmcVersion, default: str = "") -> KeySpec:
+    return KeySpec(name, kinds, ValueType.TEXT, since, defaults=_fixed_default(default))
 
 
 def _tls_specs(
@@ -94,9 +88,7 @@ def _tls_specs(
 
     Private key, certificate and CA must be real files, no symbolic links.
     """
-    names = ["ca.path", "ca.crl.path", "cert.path", "key.path", "key.pass.path", "decrypter.path"]
-    if package:
-        names.append("package.path")
+    names = [name for name in TLS_FILES if package or name != "package.path"]
     return (
         _bool_spec(f"{prefix}.enable", kinds, since),
         *(
@@ -132,13 +124,13 @@ TLS_PREFIXES = (
 """The TLS blocks. A block that is on needs ``ca.path``, ``cert.path`` and ``key.path``."""
 
 _SHARED_KEYS = (
+    # must be the same in both files; a live change reaches full clients only, at their next reconnect
     KeySpec(
         "ock.mmc.meta_service_url",
         _BOTH,
         ValueType.URL,
         defaults=_fixed_default("tcp://127.0.0.1:5000"),
         hot_since={"local": V1_1_3},
-        note="must be the same in both files; a live change reaches full clients only, at their next reconnect",
     ),
     KeySpec(
         "ock.mmc.log_level",
@@ -150,6 +142,7 @@ _SHARED_KEYS = (
     ),
     *_tls_specs("ock.mmc.tls", _BOTH, V1_0),
     *_tls_specs("ock.mmc.config_store.tls", _BOTH, V1_0),
+    # the SSD tier of 1.1
     KeySpec(
         "ock.mmc.ubs_io.enable",
         _BOTH,
@@ -157,41 +150,42 @@ _SHARED_KEYS = (
         V1_1,
         LAST_1_1,
         _fixed_default("false"),
-        note="the SSD tier of 1.1",
     ),
 )
 
 _META_KEYS = (
+    # the local file calls it ock.mmc.local_service.config_store_url
     KeySpec(
         "ock.mmc.meta_service.config_store_url",
         _META,
         ValueType.URL,
         defaults=_fixed_default("tcp://127.0.0.1:6000"),
-        note="the local file calls it ock.mmc.local_service.config_store_url",
     ),
+    # HTTP without authentication that can also write: keep it on loopback
     KeySpec(
         "ock.mmc.meta_service.metrics_url",
         _META,
         ValueType.METRICS_URL,
         defaults=((V1_0, "127.0.0.1:8000"), (V1_0_1, "http://127.0.0.1:8000")),
-        note="HTTP without authentication that can also write: keep it on loopback",
     ),
+    # the election of MemCache on Kubernetes; kvtierd has its own
     _bool_spec(
         "ock.mmc.meta.ha.enable",
         _META,
         V1_0,
-        note="the election of MemCache on Kubernetes; kvtierd has its own",
     ),
+    # MemCache appends /logs; a relative path is taken from the directory above Python's bin
     KeySpec(
         "ock.mmc.log_path",
         _META,
         ValueType.PATH,
         defaults=((V1_0, "."), (V1_0_1, "/var/log/memcache_hybrid")),
         max_bytes=_LOG_PATH_MAX_BYTES,
-        note="MemCache appends /logs; a relative path is taken from the directory above Python's bin",
     ),
-    _int_spec("ock.mmc.log_rotation_file_size", _META, V1_0, 1, 500, 20, "MB"),
+    # MB
+    _int_spec("ock.mmc.log_rotation_file_size", _META, V1_0, 1, 500, 20),
     _int_spec("ock.mmc.log_rotation_file_count", _META, V1_0, 1, 50, 50),
+    # per cent of the capacity; 1.0 also takes 100, which means no eviction before the pool is full
     KeySpec(
         "ock.mmc.evict_threshold_high",
         _META,
@@ -200,8 +194,8 @@ _META_KEYS = (
         low=1,
         high=99,
         hot_since={"meta": V1_3},
-        note="per cent of the capacity; 1.0 also takes 100, which means no eviction before the pool is full",
     ),
+    # per cent of the capacity; must be below evict_threshold_high
     KeySpec(
         "ock.mmc.evict_threshold_low",
         _META,
@@ -210,9 +204,9 @@ _META_KEYS = (
         low=1,
         high=98,
         hot_since={"meta": V1_3},
-        note="per cent of the capacity; must be below evict_threshold_high",
     ),
     _choice_spec("ock.mmc.log_output_target", _META, V1_2, ("screen", "file", "both"), "file"),
+    # milliseconds that a blob stays leased to a reader or writer
     KeySpec(
         "ock.mmc.meta.lease_ttl_ms",
         _META,
@@ -222,11 +216,9 @@ _META_KEYS = (
         low=1,
         high=INT32_MAX,
         hot_since={"meta": V1_3},
-        note="milliseconds that a blob stays leased to a reader or writer",
     ),
-    _int_spec(
-        "ock.mmc.meta_service.metrics_report_interval_seconds", _META, V1_2, 0, 86400, 30, "0 turns it off"
-    ),
+    # 0 turns it off
+    _int_spec("ock.mmc.meta_service.metrics_report_interval_seconds", _META, V1_2, 0, 86400, 30),
     *_tls_specs("ock.mmc.metrics.tls", _META, V1_2),
     _bool_spec("ock.mmc.kv_events.enable", _META, V1_2),
     KeySpec("ock.mmc.kv_events.endpoint", _META, ValueType.ENDPOINT, V1_2, defaults=_fixed_default("")),
@@ -240,6 +232,7 @@ _META_KEYS = (
     _bool_spec("ock.mmc.storage.prefetch.enabled", _META, V1_2),
     _int_spec("ock.mmc.storage.async_flush.batch_limit", _META, V1_2_1, 8, 1024, None),
     _int_spec("ock.mmc.storage.async_flush.interval_ms", _META, V1_2_1, 200, 1000, None),
+    # gone in 1.2.1
     KeySpec(
         "ock.mmc.meta.backup.enable",
         _META,
@@ -247,8 +240,8 @@ _META_KEYS = (
         V1_1_3,
         V1_2,
         _fixed_default("false"),
-        note="gone in 1.2.1",
     ),
+    # gone in 1.2.1, though vllm-ascend's sample still sets it; must be above evict_threshold_high
     KeySpec(
         "ock.mmc.rewarm.dram_watermark",
         _META,
@@ -257,7 +250,6 @@ _META_KEYS = (
         V1_2,
         low=5,
         high=95,
-        note="gone in 1.2.1, though vllm-ascend's sample still sets it; must be above evict_threshold_high",
     ),
     _int_spec("ock.mmc.evict_check_interval_seconds", _META, V1_3, 0, 86400, 5),
     _int_spec("ock.mmc.evict_yield_interval", _META, V1_3, 0, 100000, 0),
@@ -265,7 +257,8 @@ _META_KEYS = (
     _int_spec("ock.mmc.defrag_evict_threshold", _META, V1_3, 1, 99, 70),
     _bool_spec("ock.mmc.meta_service.alloc.max_value_mode.enabled", _META, V1_3),
     _choice_spec("ock.mmc.meta_service.lru_type", _META, V1_3, ("lru", "sharded_lru"), "sharded_lru"),
-    _int_spec("ock.mmc.meta_service.lru_shard_count", _META, V1_3, 1, 1024, 16, "a power of two"),
+    # a power of two
+    _int_spec("ock.mmc.meta_service.lru_shard_count", _META, V1_3, 1, 1024, 16),
     replace(
         _choice_spec(
             "ock.mmc.meta_service.storage.metadata_mode",
@@ -280,18 +273,20 @@ _META_KEYS = (
     replace(_text_spec("ock.mmc.zmq.private_key", _META, V1_3), max_bytes=40, secret=True),
     replace(_text_spec("ock.mmc.zmq.public_key", _META, V1_3), max_bytes=40),
     _bool_spec("ock.mmc.dynamic_config.enable", _META, V1_3, "true"),
-    _int_spec("ock.mmc.dynamic_config.interval", _META, V1_3, 1, 300, 5, "seconds"),
+    # seconds
+    _int_spec("ock.mmc.dynamic_config.interval", _META, V1_3, 1, 300, 5),
 )
 
 _LOCAL_KEYS = (
+    # must be ock.mmc.meta_service.config_store_url of the meta file
     KeySpec(
         "ock.mmc.local_service.config_store_url",
         _LOCAL,
         ValueType.URL,
         defaults=_fixed_default("tcp://127.0.0.1:6000"),
         hot_since={"local": V1_1_3},
-        note="must be ock.mmc.meta_service.config_store_url of the meta file",
     ),
+    # the maximum number of ranks; a change needs a restart of the MetaService
     KeySpec(
         "ock.mmc.local_service.world_size",
         _LOCAL,
@@ -299,7 +294,6 @@ _LOCAL_KEYS = (
         defaults=((V1_0, "16"), (V1_1, "256")),
         low=1,
         high=1024,
-        note="the maximum number of ranks; a change needs a restart of the MetaService",
     ),
     KeySpec(
         "ock.mmc.local_service.protocol",
@@ -309,20 +303,20 @@ _LOCAL_KEYS = (
         case_sensitive=True,
         required=(V1_0, None),
     ),
+    # each rank adds its number to the port
     KeySpec(
         "ock.mmc.local_service.hcom_url",
         _LOCAL,
         ValueType.URL,
         defaults=_fixed_default("tcp://127.0.0.1:7000"),
         min_port=1024,
-        note="each rank adds its number to the port",
     ),
+    # per rank, not per host
     KeySpec(
         "ock.mmc.local_service.dram.size",
         _LOCAL,
         ValueType.SIZE,
         required=(V1_0, None),
-        note="per rank, not per host",
     ),
     KeySpec(
         "ock.mmc.local_service.hbm.size",
@@ -331,29 +325,27 @@ _LOCAL_KEYS = (
         defaults=_fixed_default("0"),
         required=(V1_0, V1_0),
     ),
+    # the largest dram.size of all ranks; without it a rank takes its own dram.size
     KeySpec(
         "ock.mmc.local_service.max.dram.size",
         _LOCAL,
         ValueType.SIZE,
         V1_1,
-        note="the largest dram.size of all ranks; without it a rank takes its own dram.size",
     ),
+    # the largest hbm.size of all ranks
     KeySpec(
         "ock.mmc.local_service.max.hbm.size",
         _LOCAL,
         ValueType.SIZE,
         V1_1,
-        note="the largest hbm.size of all ranks",
     ),
     *_tls_specs("ock.mmc.local_service.hcom.tls", _LOCAL, V1_0, package=False),
-    _bool_spec(
-        "ock.mmc.local_service.storage.enabled", _LOCAL, V1_2, note="the SSD tier, with the ubsio.* keys"
-    ),
+    # the SSD tier, with the ubsio.* keys
+    _bool_spec("ock.mmc.local_service.storage.enabled", _LOCAL, V1_2),
     _bool_spec("ock.mmc.local_service.dram.best_effort.enabled", _LOCAL, V1_2),
     _text_spec("ock.mmc.local_service.backend_id", _LOCAL, V1_2),
-    _text_spec(
-        "ock.mmc.local_service.config_store_url_domain", _LOCAL, V1_2, note="MemCache fills it in itself"
-    ),
+    # MemCache fills it in itself
+    _text_spec("ock.mmc.local_service.config_store_url_domain", _LOCAL, V1_2),
     replace(
         _text_spec("ock.mmc.local_service.tag", _LOCAL, V1_3),
         form=(r"\w{1,30}", "up to 30 of A-Z, a-z, 0-9 and _"),
@@ -364,6 +356,7 @@ _LOCAL_KEYS = (
         form=(r"(\w{1,30}:[^:,]+:\w{1,30}(, ?|$))+", "TAG:PROTOCOL:TAG, or several with commas between"),
     ),
     _int_spec("ock.mmc.client.retry_milliseconds", _LOCAL, V1_0, 0, 600000, 0),
+    # does not bound calls to a MetaService that hangs
     _int_spec(
         "ock.mmc.client.timeout.seconds",
         _LOCAL,
@@ -371,7 +364,6 @@ _LOCAL_KEYS = (
         1,
         600,
         60,
-        "does not bound calls to a MetaService that hangs",
     ),
     _int_spec("ock.mmc.client.read_thread_pool.size", _LOCAL, V1_0, 1, 64, 32),
     _int_spec("ock.mmc.client.write_thread_pool.size", _LOCAL, V1_0, 1, 64, 4),
@@ -384,8 +376,105 @@ _LOCAL_KEYS = (
     ),
     _int_spec("ock.mmc.client.batch_option.chunk.count", _LOCAL, V1_2, 1, 64, 3),
     _bool_spec("ock.mmc.dynamic_config.enable", _LOCAL, V1_1_3, "true"),
-    _int_spec("ock.mmc.dynamic_config.interval", _LOCAL, V1_1_3, 1, 300, 5, "seconds"),
+    # seconds
+    _int_spec("ock.mmc.dynamic_config.interval", _LOCAL, V1_1_3, 1, 300, 5),
 )
 
-CONF_KEYS: tuple[KeySpec, ...] = (*_SHARED_KEYS, *_META_KEYS, *_LOCAL_KEYS)
-"""Every ``ock.mmc.*`` key of every release. A name can occur twice, once for each file."""
+# Known by name only: taken from the library, not described anywhere.
+_UNDESCRIBED_UBSIO_KEYS = (
+    "cm.copy_num",
+    "cm.initial.nodes_count",
+    "cm.pts_count",
+    "cm.register_perm_timeout_sec",
+    "cm.register_timeout_sec",
+    "cm.zk_host",
+    "net.data.ip_mask",
+    "net.data.listen_port",
+    "net.data.protocol",
+    "net.data.segment_size",
+    "net.ipc.data.busy_polling_mode",
+    "net.ipc.data.workers_count",
+    "net.request.executor.queue.size",
+    "net.request.executor.thread.num",
+    "net.rpc.data.busy_polling_mode",
+    "net.rpc.data.workers_count",
+    "net.tls.ca.cert.path",
+    "net.tls.ca.crl.path",
+    "net.tls.server.cert.path",
+    "net.tls.server.decrypter.lib.path",
+    "net.tls.server.key.pass.path",
+    "net.tls.server.key.path",
+    "net.tls.server.ssl.lib.dir",
+    "prometheus.enable",
+    "prometheus.exposer",
+    "prometheus.scrape_interval_sec",
+    "underfs.ceph.cfg.path",
+    "underfs.ceph.cluster",
+    "underfs.ceph.pool",
+    "underfs.ceph.user",
+    "underfs.hdfs.name_node",
+    "underfs.hdfs.working_path",
+    "wcache.compaction_threshold",
+    "wcache.negotiate.delay",
+    "wcache.partition_count",
+    "work.io.alignsize",
+    "work.net.timeout",
+    "work.scene",
+    "cache.mem_read_write_ratio",
+    "cache.disk_read_write_ratio",
+)
+
+# The SSD tier. UBS IO silently drops a key that it does not know, so an unknown one is an error here.
+_UBSIO_KEYS = (
+    # block devices separated by colons; nothing else may use them; without one only memory is used
+    _text_spec("ubsio.disk.path", _LOCAL, V1_2),
+    # GB for each process that has DRAM
+    _int_spec("ubsio.mem.size_in_gb", _LOCAL, V1_2, 0, 3072, 10),
+    # how many processes of this host have DRAM
+    _int_spec("ubsio.standalone.device_count", _LOCAL, V1_2, 0, 16, 0),
+    # wipes the disks at every start
+    _bool_spec("ubsio.standalone.force_new_disk", _LOCAL, V1_2),
+    _int_spec("ubsio.segment.size_in_mb", _LOCAL, V1_2, 1, 16, 4),
+    _int_spec("ubsio.sdkmem.size_in_mb", _LOCAL, V1_2, 0, 4194304, 0),
+    _choice_spec("ubsio.log.level", _LOCAL, V1_2, ("error", "warn", "info", "debug", "trace"), "info"),
+    _bool_spec("ubsio.net.tls.enable.switch", _LOCAL, V1_2),
+    _bool_spec("ubsio.trace.enable", _LOCAL, V1_2, "true"),
+    _bool_spec("ubsio.data.crc.enable", _LOCAL, V1_2),
+    _bool_spec("ubsio.cache.qos.enable", _LOCAL, V1_2),
+    _bool_spec("ubsio.cli_tools.enable", _LOCAL, V1_2),
+    _int_spec("ubsio.wcache.evict_water_level", _LOCAL, V1_2, 0, 100, 0),
+    _int_spec("ubsio.wcache.disk_evict_water_level", _LOCAL, V1_2, 0, 100, 90),
+    _int_spec("ubsio.rcache.evict_water_level", _LOCAL, V1_2, 0, 100, 90),
+    _choice_spec("ubsio.bdm.io_engine", _LOCAL, V1_2, ("sync", "io_uring"), "sync"),
+    _int_spec("ubsio.bdm.batch_read.window_keys", _LOCAL, V1_2, 1, 1024, 128),
+    _int_spec("ubsio.bdm.batch_read.window_bytes_mb", _LOCAL, V1_2, 1, 1024, 64),
+    _int_spec("ubsio.bdm.batch_read.temp_pool_mb", _LOCAL, V1_2, 0, 65535, 0),
+    # seconds
+    _int_spec("ubsio.work.io.timeout", _LOCAL, V1_2, 60, 300, 60),
+    _int_spec("ubsio.batchget.thread.num", _LOCAL, V1_2, 8, 512, 32),
+    # "local" is not in the reference, but 1.3.0 has underfs.local.root_path.
+    _choice_spec("ubsio.underfs.file_system_type", _LOCAL, V1_2, ("none", "ceph", "hdfs", "local"), "none"),
+    KeySpec("ubsio.bdm.batch_read.pipeline_depth", _LOCAL, ValueType.TEXT, V1_2, V1_2_1),
+    KeySpec("ubsio.bdm.batch_read.standalone.use_scratch_pool", _LOCAL, ValueType.TEXT, V1_2, V1_2_1),
+    KeySpec(
+        "ubsio.standalone.device_id_gather_timeout_sec",
+        _LOCAL,
+        ValueType.INT,
+        V1_2,
+        V1_2_1,
+        low=1,
+        high=INT32_MAX,
+    ),
+    _int_spec("ubsio.batch_read.pipeline_depth", _LOCAL, V1_3, 1, 64, 4),
+    _bool_spec("ubsio.batch_read.standalone.use_scratch_pool", _LOCAL, V1_3, "true"),
+    KeySpec("ubsio.batch_read.copy_workers", _LOCAL, ValueType.TEXT, V1_3),
+    KeySpec("ubsio.bdm.io_uring.sqpoll_mode", _LOCAL, ValueType.TEXT, V1_3),
+    KeySpec("ubsio.bdm.sync.worker_num", _LOCAL, ValueType.TEXT, V1_3),
+    KeySpec("ubsio.log.path", _LOCAL, ValueType.TEXT, V1_3),
+    KeySpec("ubsio.underfs.batch_read.worker_num", _LOCAL, ValueType.TEXT, V1_3),
+    KeySpec("ubsio.underfs.local.root_path", _LOCAL, ValueType.TEXT, V1_3),
+    *(KeySpec(f"ubsio.{name}", _LOCAL, ValueType.TEXT, V1_2) for name in _UNDESCRIBED_UBSIO_KEYS),
+)
+
+CONF_KEYS: tuple[KeySpec, ...] = (*_SHARED_KEYS, *_META_KEYS, *_LOCAL_KEYS, *_UBSIO_KEYS)
+"""Every conf key of every release. A name can occur twice, once for each file."""

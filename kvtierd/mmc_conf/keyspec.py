@@ -64,7 +64,6 @@ class KeySpec:
         form: A regular expression that a text must match, and its description.
         max_bytes: The longest value.
         min_port: For addresses.
-        note: What an operator should know.
     """
 
     name: str
@@ -83,7 +82,6 @@ class KeySpec:
     case_sensitive: bool = False
     max_bytes: int | None = None
     min_port: int = 1025
-    note: str = ""
 
     def is_known_in(self, version: MmcVersion) -> bool:
         return self.since <= version and (self.until is None or version <= self.until)

@@ -9,13 +9,12 @@ from functools import cache
 
 from kvtierd.mmc_conf.keys import CONF_KEYS
 from kvtierd.mmc_conf.keyspec import PREFIX, UBSIO_PREFIX, FileKind, KeySpec
-from kvtierd.mmc_conf.ubsio import UBSIO_KEYS
 from kvtierd.mmc_conf.versions import MmcVersion
 
 _MAX_COMPARED_CHARS = 200
 # Letters of other scripts that look like Latin ones and occur in keys.
 _LOOKALIKES = str.maketrans("аеорсухкмтвіѕԁɡοαερκνιυ", "aeopcyxkmtbisdgoaepkviu")
-_TABLE = {(kind, spec.name): spec for spec in (*CONF_KEYS, *UBSIO_KEYS) for kind in spec.kinds}
+_TABLE = {(kind, spec.name): spec for spec in CONF_KEYS for kind in spec.kinds}
 
 
 def find_key_spec(kind: FileKind, name: str) -> KeySpec | None:

@@ -7,8 +7,8 @@ lines and lines that begin with ``#``, silently drops lines without ``=``, and s
 
 from __future__ import annotations
 
+import io
 import unicodedata
-from collections.abc import Iterator
 from dataclasses import dataclass
 
 from kvtierd.mmc_conf.problems import ConfProblem
@@ -75,10 +75,12 @@ def parse_conf(data: bytes, *, drops_foreign_keys: bool = True) -> ParsedConf:
                 "warning",
             )
         )
-    for number, raw in _numbered_lines(data):
-        entry = _parse_line(number, raw, problems)
-        if entry is not None:
-            entries.append(entry)
+    for number, raw in enumerate(io.BytesIO(data), 1):
+        parsed = _parse_line(number, raw)
+        if isinstance(parsed, ConfProblem):
+            problems.append(parsed)
+        elif parsed is not None:
+            entries.append(parsed)
         if len(problems) >= MAX_PROBLEMS:
             break
     return ParsedConf(tuple(entries), tuple(problems))
@@ -121,93 +123,66 @@ def _whole_file_problem(data: bytes) -> ConfProblem | None:
     return None
 
 
-def _numbered_lines(data: bytes) -> Iterator[tuple[int, bytes]]:
-    number = start = 0
-    while start <= len(data):
-        number += 1
-        end = data.find(b"\n", start)
-        if end < 0:
-            end = len(data)
-        yield number, data[start:end]
-        start = end + 1
-
-
-def _parse_line(number: int, raw: bytes, problems: list[ConfProblem]) -> ConfEntry | None:
-    """Returns the line's entry; ``None`` for a blank line, a comment, or a bad line, which adds to ``problems``."""
+def _parse_line(number: int, raw: bytes) -> ConfEntry | ConfProblem | None:
+    """Returns the line's entry or problem; ``None`` for a blank line or a comment."""
     line = raw.strip(_BLANKS)
     if not line or (line.startswith(b"#") and b"\rock." not in line):  # a lone CR does not end a comment
         return None
     if len(line) > MAX_LINE_BYTES:
-        problems.append(
-            ConfProblem(
-                number,
-                None,
-                "line-too-long",
-                f"the line has {len(line)} bytes; MemCache refuses the file when one has more than {MAX_LINE_BYTES}",
-                "shorten the line",
-            )
+        return ConfProblem(
+            number,
+            None,
+            "line-too-long",
+            f"the line has {len(line)} bytes; MemCache refuses the file when one has more than {MAX_LINE_BYTES}",
+            "shorten the line",
         )
-        return None
-    text = _decode_line(number, line, problems)
-    if text is None:
-        return None
+    text = _decode_line(number, line)
+    if isinstance(text, ConfProblem):
+        return text
     left, equals, right = text.partition("=")
     if not equals:
-        problems.append(_missing_equals_problem(number, text))
-        return None
+        return _missing_equals_problem(number, text)
     key = left.strip(" \t\r")
     value = right.strip(" \t\r")
     if not key:
-        problems.append(
-            ConfProblem(
-                number,
-                None,
-                "empty-key",
-                "there is no key before the '='; MemCache refuses the file",
-                "write 'key = value', or begin the line with # to make it a comment",
-            )
+        return ConfProblem(
+            number,
+            None,
+            "empty-key",
+            "there is no key before the '='; MemCache refuses the file",
+            "write 'key = value', or begin the line with # to make it a comment",
         )
-        return None
     return ConfEntry(key, value, number, shown=escape_for_message(key))
 
 
-def _decode_line(number: int, line: bytes, problems: list[ConfProblem]) -> str | None:
-    """Returns the line as text; adds a problem and returns ``None`` for a NUL, a lone CR or invalid UTF-8."""
+def _decode_line(number: int, line: bytes) -> str | ConfProblem:
+    """Returns the line as text, or the problem of a NUL, a lone CR or invalid UTF-8."""
     if b"\x00" in line:
-        problems.append(
-            ConfProblem(
-                number,
-                None,
-                "nul-byte",
-                "the line contains a NUL byte; MemCache cuts the key or value there or refuses the file",
-                "remove the byte; was the file cut off by a crash or copied from a disk image?",
-            )
+        return ConfProblem(
+            number,
+            None,
+            "nul-byte",
+            "the line contains a NUL byte; MemCache cuts the key or value there or refuses the file",
+            "remove the byte; was the file cut off by a crash or copied from a disk image?",
         )
-        return None
     if b"\r" in line:
-        problems.append(
-            ConfProblem(
-                number,
-                None,
-                "lone-cr",
-                "the line contains a carriage return in the middle; MemCache does not end the line there",
-                "save the file with Unix line ends",
-            )
+        return ConfProblem(
+            number,
+            None,
+            "lone-cr",
+            "the line contains a carriage return in the middle; MemCache does not end the line there",
+            "save the file with Unix line ends",
         )
-        return None
     try:
         return line.decode("utf-8")
     except UnicodeDecodeError as error:
-        problems.append(
-            ConfProblem(
-                number,
-                None,
-                "encoding",
-                f"byte 0x{line[error.start]:02x} is not UTF-8; MemCache takes it as part of the key or value",
-                "save the file as UTF-8; keys and values should be plain ASCII",
-            )
+        return ConfProblem(
+            number,
+            None,
+            "encoding",
+            f"byte 0x{line[error.start]:02x} is not UTF-8; MemCache takes it as part of the key or value",
+            "save the file as UTF-8; keys and values should be plain ASCII",
         )
-        return None
 
 
 def is_foreign_comment(text: str) -> bool:

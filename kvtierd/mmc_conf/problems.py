@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from typing import Any, Literal
+
+from kvtierd.errors import ConfError
 
 Severity = Literal["error", "warning"]
 
@@ -56,6 +58,16 @@ def sort_problems(problems: Iterable[ConfProblem]) -> tuple[ConfProblem, ...]:
     """Returns the problems by line and column, without duplicates; those without a line come last."""
     unique = dict.fromkeys(problems)
     return tuple(sorted(unique, key=lambda p: (p.line is None, p.line or 0, p.column or 0)))
+
+
+def raise_first_error(what: str, problems: Iterable[ConfProblem], fatal_codes: Collection[str]) -> None:
+    """Raises ``ConfError`` for the first error in the generated text ``what``, or warning with a fatal code."""
+    for problem in problems:
+        if problem.severity == "error" or problem.code in fatal_codes:
+            where = f"{problem.key}: " if problem.key and problem.key not in problem.message else ""
+            raise ConfError(
+                f"{what}: {where}{problem.message}", hint=problem.hint, code=f"conf.{problem.code}"
+            )
 
 
 def check_conf_path(path: str, path_info: PathLookup) -> tuple[ConfProblem, ...]:

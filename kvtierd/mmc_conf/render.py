@@ -6,7 +6,7 @@ release supports are written, since it exits on any other.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 from kvtierd.errors import ConfError
 from kvtierd.mmc_conf.check import check_local, check_meta
@@ -14,7 +14,7 @@ from kvtierd.mmc_conf.keyspec import FILE_NAME_BY_KIND, FileKind
 from kvtierd.mmc_conf.lookup import find_key_spec
 from kvtierd.mmc_conf.model import LocalConf, MetaConf
 from kvtierd.mmc_conf.parse import escape_for_message
-from kvtierd.mmc_conf.problems import ConfProblem
+from kvtierd.mmc_conf.problems import raise_first_error
 from kvtierd.mmc_conf.rules import (
     CEILING_OF,
     DRAM_SIZE,
@@ -47,7 +47,6 @@ def render_meta(
     version: str | MmcVersion,
     *,
     allow_exposed: bool = False,
-    assume_version: str | None = None,
 ) -> str:
     """Returns the validated text of an mmc-meta.conf for this release of MemCache.
 
@@ -56,13 +55,12 @@ def render_meta(
         version: The MemCache that will read the file.
         allow_exposed: Allow an HTTP service on all interfaces or a public address. It has no authentication and can
             write, so that is refused otherwise.
-        assume_version: The known version whose conf keys to use when ``version`` is unknown.
 
     Raises:
         ConfError: ``conf.<code>`` with the checker's code: the version is unknown, a value is wrong, or a key of
             ``extra`` is unknown, of another release, of the other file, or one that ``conf`` sets itself.
     """
-    release = resolve_version(version, assume=assume_version)
+    release = resolve_version(version)
     metrics_url = conf.metrics_url
     if release <= BARE_METRICS_VERSION:
         metrics_url = metrics_url.removeprefix(_HTTP)
@@ -79,7 +77,11 @@ def render_meta(
         LEASE_TTL: None if conf.lease_ttl_ms is None else str(conf.lease_ttl_ms),
     }
     text = _format_conf("meta", release, settings, conf.extra)
-    _raise_first_error("meta", check_meta(text.encode(), release, allow_exposed=allow_exposed))
+    raise_first_error(
+        FILE_NAME_BY_KIND["meta"],
+        check_meta(text.encode(), release, allow_exposed=allow_exposed),
+        _FATAL_WARNING_CODES,
+    )
     return text
 
 
@@ -109,7 +111,9 @@ def render_local(
         HBM_SIZE: _format_size(HBM_SIZE, conf.hbm_size_bytes) if hbm_is_wanted else None,
     }
     text = _format_conf("local", release, settings, conf.extra)
-    _raise_first_error("local", check_local(text.encode(), release, a3=a3))
+    raise_first_error(
+        FILE_NAME_BY_KIND["local"], check_local(text.encode(), release, a3=a3), _FATAL_WARNING_CODES
+    )
     return text
 
 
@@ -168,15 +172,3 @@ def _format_size(name: str, size_bytes: int) -> str:
             f"{name} cannot be negative ({size_bytes})", hint="give 0 or more bytes", code="conf.bad-size"
         )
     return format_mmc_size(size_bytes)
-
-
-def _raise_first_error(kind: FileKind, problems: Iterable[ConfProblem]) -> None:
-    """Raises ``ConfError`` for the first error, or warning that a generated file must not have."""
-    for problem in problems:
-        if problem.severity == "error" or problem.code in _FATAL_WARNING_CODES:
-            where = f"{problem.key}: " if problem.key and problem.key not in problem.message else ""
-            raise ConfError(
-                f"{FILE_NAME_BY_KIND[kind]}: {where}{problem.message}",
-                hint=problem.hint,
-                code=f"conf.{problem.code}",
-            )

@@ -15,12 +15,13 @@ from pydantic import BaseModel, ConfigDict, Field
 from kvtierd.errors import ConfError
 from kvtierd.mmc_conf.attributes import META_ATTRIBUTES
 from kvtierd.mmc_conf.model import LocalConf, MetaConf
-from kvtierd.mmc_conf.problems import ConfProblem
+from kvtierd.mmc_conf.problems import raise_first_error
 from kvtierd.mmc_conf.sglang_check import check_sglang_meta, check_sglang_storage
 from kvtierd.mmc_conf.sizes import format_mmc_size
 from kvtierd.mmc_conf.versions import MmcVersion, resolve_version
 
 JsonValue = str | int | bool | float | dict[str, int]
+_FATAL_WARNING_CODES = frozenset({"size-unaligned"})
 
 
 class _Json(BaseModel):
@@ -119,9 +120,8 @@ def render_sglang_meta(
         if name in conf.extra or META_ATTRIBUTES[name].is_known_in(release)
     }
     text = json.dumps(values, indent=4) + "\n"
-    _raise_first_error(
-        "metaservice_config.json", check_sglang_meta(text.encode(), release, allow_exposed=allow_exposed)
-    )
+    problems = check_sglang_meta(text.encode(), release, allow_exposed=allow_exposed)
+    raise_first_error("metaservice_config.json", problems, _FATAL_WARNING_CODES)
     return text
 
 
@@ -133,15 +133,6 @@ def render_sglang_storage(conf: SglangStorageConf, version: str | MmcVersion, *,
     """
     release = resolve_version(version)
     text = json.dumps(conf.values())
-    _raise_first_error("SGLang's storage configuration", check_sglang_storage(text.encode(), release, a3=a3))
+    problems = check_sglang_storage(text.encode(), release, a3=a3)
+    raise_first_error("SGLang's storage configuration", problems, _FATAL_WARNING_CODES)
     return text
-
-
-def _raise_first_error(what: str, problems: tuple[ConfProblem, ...]) -> None:
-    """Raises ``ConfError`` for the first error or unaligned size among the problems."""
-    for problem in problems:
-        if problem.severity == "error" or problem.code == "size-unaligned":
-            where = f"{problem.key}: " if problem.key and problem.key not in problem.message else ""
-            raise ConfError(
-                f"{what}: {where}{problem.message}", hint=problem.hint, code=f"conf.{problem.code}"
-            )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 
 from kvtierd.mmc_conf.attributes import (
     META_ATTRIBUTES,
@@ -25,7 +26,7 @@ from kvtierd.mmc_conf.rules import (
     check_local_rules,
     check_meta_rules,
 )
-from kvtierd.mmc_conf.values import check_value
+from kvtierd.mmc_conf.values import check_value, with_indefinite_article
 from kvtierd.mmc_conf.versions import MmcVersion, resolve_version
 
 
@@ -35,13 +36,12 @@ def check_sglang_meta(
     *,
     path_info: PathLookup | None = None,
     allow_exposed: bool = False,
-    assume_version: str | None = None,
 ) -> tuple[ConfProblem, ...]:
     """Returns the problems of SGLang's metaservice_config.json, by line and column. Arguments as for ``check_meta``.
 
     Unknown keys are errors: SGLang only warns of them and goes on with the default.
     """
-    release = resolve_version(version, assume=assume_version)
+    release = resolve_version(version)
     view, problems = _parse_and_check_members(data, "meta", META_ATTRIBUTES, release, path_info)
     if view is not None:
         if not view.entries and all(problem.severity == "warning" for problem in problems):
@@ -61,7 +61,8 @@ def check_sglang_storage(
 ) -> tuple[ConfProblem, ...]:
     """Returns the problems in the JSON of ``--hicache-storage-backend-extra-config``, by line and column.
 
-    The arguments are those of ``check_local``.
+    ``assume_version`` is the known version whose keys to use when ``version`` is unknown. The other arguments are those
+    of ``check_local``.
     """
     release = resolve_version(version, assume=assume_version)
     view, problems = _parse_and_check_members(data, "local", STORAGE_ATTRIBUTES, release, path_info)
@@ -188,19 +189,15 @@ def _wrong_type_problem(member: JsonMember, attribute: ConfigAttribute) -> ConfP
         case "boolean" if text.lower() in {"true", "false", "1", "0"}:
             hint = f"write {'true' if text.lower() in {'true', '1'} else 'false'} without quotes"
         case _:
-            hint = f"write {_with_indefinite_article(wanted)}"
+            hint = f"write {with_indefinite_article(wanted)}"
     if attribute.spec is not None and attribute.spec.secret:
-        hint = f"write {_with_indefinite_article(wanted)}"
+        hint = f"write {with_indefinite_article(wanted)}"
     return _error_at_member(
         member,
         "wrong-type",
-        f"{_printable_name(member)} is a JSON {json_type}, but must be {_with_indefinite_article(wanted)}",
+        f"{_printable_name(member)} is a JSON {json_type}, but must be {with_indefinite_article(wanted)}",
         hint,
     )
-
-
-def _with_indefinite_article(name: str) -> str:
-    return f"{'an' if name[0] in 'aeiou' else 'a'} {name}"
 
 
 def _translate_to_json_names(
@@ -216,14 +213,11 @@ def _translate_to_json_names(
         return text
 
     return [
-        ConfProblem(
-            p.line,
-            names.get(p.key, p.key) if p.key else None,
-            p.code,
-            replace_conf_keys(p.message),
-            replace_conf_keys(p.hint),
-            p.severity,
-            p.column,
+        replace(
+            p,
+            key=names.get(p.key, p.key) if p.key else None,
+            message=replace_conf_keys(p.message),
+            hint=replace_conf_keys(p.hint),
         )
         for p in problems
     ]

@@ -118,23 +118,16 @@ def _check_host(text: str, host: str, *, bracketed: bool, example: str) -> None:
     ``host`` comes without its brackets. ``text`` and ``example`` serve only the error's message and hint.
     """
     if bracketed:
-        try:
-            ipaddress.IPv6Address(host)
-        except ValueError:
-            raise UrlError(
-                "url-host", f"{text!r}: {host!r} is not an IPv6 address", f"write {example}"
-            ) from None
-        return
-    numeric = re.fullmatch(r"[\d.]+", host, re.ASCII) is not None
-    if numeric:
-        try:
-            ipaddress.IPv4Address(host)
-        except ValueError:
-            raise UrlError(
-                "url-host", f"{text!r}: {host!r} is not an IPv4 address", f"write {example}"
-            ) from None
-    elif not _HOST_NAME.fullmatch(host) or len(host) > 253:
-        raise UrlError("url-host", f"{text!r}: {host!r} is not a host name or address", f"write {example}")
+        expected = "an IPv6 address"
+        is_valid = ":" in host and is_ip_address(host)
+    elif re.fullmatch(r"[\d.]+", host, re.ASCII):
+        expected = "an IPv4 address"
+        is_valid = is_ip_address(host)
+    else:
+        expected = "a host name or address"
+        is_valid = len(host) <= 253 and _HOST_NAME.fullmatch(host) is not None
+    if not is_valid:
+        raise UrlError("url-host", f"{text!r}: {host!r} is not {expected}", f"write {example}")
 
 
 def _format_expected_forms(schemes: tuple[str, ...]) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from dataclasses import dataclass, field
 
 from kvtierd.mmc_conf.keyspec import V1_0, FileKind, KeySpec, ValueType
 from kvtierd.mmc_conf.parse import ConfEntry, describe_odd_character, escape_for_message
@@ -75,22 +76,18 @@ def parse_url_value(spec: KeySpec, value: str, kind: FileKind, version: MmcVersi
     return parse_url(value, url_schemes(spec, kind, version), min_port=spec.min_port)
 
 
+@dataclass
 class _ValueCheck:
-    def __init__(
-        self,
-        spec: KeySpec,
-        entry: ConfEntry,
-        version: MmcVersion,
-        kind: FileKind,
-        path_info: PathLookup | None,
-    ) -> None:
-        self.spec = spec
-        self.entry = entry
-        self.value = entry.value
-        self.version = version
-        self.kind = kind
-        self.path_info = path_info
-        self.problems: list[ConfProblem] = []
+    spec: KeySpec
+    entry: ConfEntry
+    version: MmcVersion
+    kind: FileKind
+    path_info: PathLookup | None
+    problems: list[ConfProblem] = field(default_factory=list)
+
+    @property
+    def value(self) -> str:
+        return self.entry.value
 
     def add_problem(self, code: str, message: str, hint: str, severity: Severity = "error") -> None:
         self.problems.append(
@@ -155,7 +152,7 @@ class _ValueCheck:
             keep = f", or remove the line for the default {default}" if default else ""
             self.add_problem(
                 "empty-value",
-                f"the value is empty; MemCache refuses that for {_with_indefinite_article(self.spec.type)}",
+                f"the value is empty; MemCache refuses that for {with_indefinite_article(self.spec.type.value)}",
                 f"write {self._describe_expected_value()}{keep}",
             )
 
@@ -407,6 +404,5 @@ class _ValueCheck:
                 return "a value"
 
 
-def _with_indefinite_article(value_type: ValueType) -> str:
-    name = value_type.value
+def with_indefinite_article(name: str) -> str:
     return f"{'an' if name[0] in 'aeiou' else 'a'} {name}"

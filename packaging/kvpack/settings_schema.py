@@ -12,6 +12,7 @@ from pydantic.fields import FieldInfo
 
 from kvtierd.quantities import format_size, parse_duration, parse_size
 from kvtierd.settings import Settings
+from kvtierd.settings.toml_text import format_toml_value
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -77,37 +78,20 @@ def _describe_setting(name: str, field: FieldInfo) -> SettingDoc:
     return SettingDoc(
         name=name,
         kind=_describe_field_type(field, size=size, duration=duration),
-        default=None if default is None else toml_value(default, size=size, duration=duration),
+        default=None if default is None else _format_default(default, size=size, duration=duration),
         required=field.is_required(),
         description=field.description,
-        examples=tuple(toml_value(e) for e in field.examples or ()),
+        examples=tuple(format_toml_value(e) for e in field.examples or ()),
     )
 
 
-def toml_value(value: Any, *, size: bool = False, duration: bool = False) -> str:
-    """Formats a value as TOML, on one line. A value of an unknown type, even ``None``, becomes a string.
-
-    With ``size`` an int, and with ``duration`` a float, becomes text with a unit; nested values do not.
-    """
-    if isinstance(value, bool):
-        return "true" if value else "false"
+def _format_default(value: Any, *, size: bool, duration: bool) -> str:
+    """Formats a default as TOML on one line, a size or duration as text with a unit."""
     if size and isinstance(value, int):
-        return f'"{format_size(value).replace(" ", "")}"'
-    if duration and isinstance(value, float):
-        return f'"{value:g}s"'
-    if isinstance(value, (int, float)):
-        return str(value)
-    if isinstance(value, dict):
-        inner = ", ".join(f"{_quote_toml_key_if_needed(k)} = {toml_value(v)}" for k, v in value.items())
-        return f"{{ {inner} }}" if inner else "{}"
-    if isinstance(value, (tuple, list)):
-        return f"[{', '.join(toml_value(v) for v in value)}]"
-    text = str(value).replace("\\", "\\\\").replace('"', '\\"')
-    return f'"{text}"'
-
-
-def _quote_toml_key_if_needed(key: str) -> str:
-    return key if key.replace("-", "").replace("_", "").isalnum() else f'"{key}"'
+        value = format_size(value).replace(" ", "")
+    elif duration and isinstance(value, float):
+        value = f"{value:g}s"
+    return format_toml_value(value)
 
 
 def _has_validator(field: FieldInfo, function: object) -> bool:

@@ -239,10 +239,9 @@ def test_threshold_defaults_are_those_of_the_release() -> None:
     assert [p.code for p in meta(line, "1.1.0")] == ["thresholds"]
 
 
-def test_an_unknown_version_is_refused_unless_one_is_assumed() -> None:
+def test_an_unknown_version_is_refused() -> None:
     with pytest.raises(ConfError, match=r"1\.9"):
         meta("", "1.9")
-    assert meta("", "1.9", assume_version="1.3.0") == ()
 
 
 @pytest.mark.parametrize(

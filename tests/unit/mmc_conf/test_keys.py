@@ -10,7 +10,6 @@ from kvtierd.mmc_conf.attributes import META_ATTRIBUTES, STORAGE_ATTRIBUTES
 from kvtierd.mmc_conf.keys import CONF_KEYS
 from kvtierd.mmc_conf.keyspec import FileKind, ValueType
 from kvtierd.mmc_conf.lookup import find_key_spec, nearest_key, supported_key_specs
-from kvtierd.mmc_conf.ubsio import UBSIO_KEYS
 from kvtierd.mmc_conf.versions import KNOWN_VERSIONS, MmcVersion, resolve_version
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "mmc_conf"
@@ -100,7 +99,7 @@ def test_hot_reload_is_by_file() -> None:
 
 def test_the_table_is_sound() -> None:
     seen = set()
-    for spec in (*CONF_KEYS, *UBSIO_KEYS):
+    for spec in CONF_KEYS:
         for kind in spec.kinds:
             assert (kind, spec.name) not in seen
             seen.add((kind, spec.name))

@@ -7,6 +7,7 @@ import pytest
 from kvpack import conffile, settings_schema
 
 from kvtierd.settings import Settings, check_settings
+from kvtierd.settings.toml_text import format_toml_value
 
 TEXT = conffile.render()
 
@@ -65,5 +66,5 @@ def test_all_tables_of_the_model_are_there():
     ],
 )
 def test_values_as_toml(value, as_toml):
-    assert settings_schema.toml_value(value) == as_toml
+    assert format_toml_value(value) == as_toml
     assert tomllib.loads(f"x = {as_toml}")["x"] == (list(value) if isinstance(value, tuple) else value)
