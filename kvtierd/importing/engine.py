@@ -7,6 +7,7 @@ import functools
 import itertools
 import posixpath
 import re
+import shutil
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -14,7 +15,7 @@ from typing import Any, Final
 from kvtierd.base.secrets.redact import redact
 from kvtierd.command_lines.engine import read_line
 from kvtierd.command_lines.imported import EngineCommand, ImportedEngine
-from kvtierd.command_lines.unknown_parts import MISSING_ARGUMENT
+from kvtierd.command_lines.shebang import parse_interpreter
 from kvtierd.drivers import BoundedDriver
 from kvtierd.importing.container import (
     container_dies,
@@ -23,10 +24,10 @@ from kvtierd.importing.container import (
     port_remarks,
 )
 from kvtierd.importing.found_engine import FoundEngine, unknown_input_error
-from kvtierd.importing.interpreter import find_interpreter
 from kvtierd.importing.owners import read_as_account, read_as_process
 from kvtierd.importing.relative_paths import ABSOLUTE_PATH_REASON, RelativePathResolver
 from kvtierd.importing.rights import find_reading_account
+from kvtierd.importing.setup_commands import SYSTEM_PATH
 from kvtierd.plan.engines.identity import path_on_host
 
 VISIBLE_DEVICES: Final = "ASCEND_RT_VISIBLE_DEVICES"
@@ -118,13 +119,10 @@ def build_engine_table(
         dies = container_dies(engine.container, dict(engine.env)) if engine.container else None
         devices = _used_devices(engine, dies, imported)
     except ValueError as error:
-        missing_arguments = [remark for remark in engine.remarks if remark.endswith(MISSING_ARGUMENT)]
-        raise unknown_input_error([f"{engine.where}: {error}", *missing_arguments]) from None
+        raise unknown_input_error([f"{engine.where}: {error}", *engine.missing_arguments]) from None
     python = str(settings.pop("python", ""))
     args = settings.pop("args", {})
-    python = find_interpreter(
-        engine, python, functools.partial(_read_file_unrecorded, engine, mounts), remarks
-    )
+    python = _find_interpreter(engine, python, mounts, remarks)
     env = {
         k: v
         for k, v in engine.env.items()
@@ -176,6 +174,45 @@ def _is_readable_file(engine: FoundEngine, mounts: Collection[str], path: str) -
 def _read_file_unrecorded(engine: FoundEngine, mounts: Collection[str], path: str) -> str | None:
     """Reads like ``read_engine_file`` without adding to ``files_read``, for a file from which no secret is taken."""
     return read_engine_file(dataclasses.replace(engine, files_read=[]), mounts, path)
+
+
+def _find_interpreter(
+    engine: FoundEngine, from_driver: str, mounts: Collection[str], remarks: list[str]
+) -> str:
+    """Returns the engine's interpreter; "" for the default one.
+
+    ``from_driver`` is the interpreter in the command; unless that is an absolute path, returns ``engine.python``. For a
+    program such as ``/opt/bin/vllm`` it is only a guess, so the program's shebang decides. If the guess must do, a
+    remark is added.
+    """
+    if not from_driver.startswith("/"):
+        return engine.python
+    if from_driver in engine.argv:
+        return from_driver
+    program = engine.argv[0]
+    text = _read_file_unrecorded(engine, mounts, program)
+    named = parse_interpreter(text or "")
+    if named.startswith("/"):
+        return named
+    if named and (on_path := engine.python or _find_on_engine_path(engine, named)):
+        return on_path
+    problem = "cannot be read here" if text is None else "does not name the path of its Python"
+    remarks.append(
+        f"{program} {problem}, so {from_driver} is assumed; if another Python runs it, write that as python in"
+        " [[engine]] and [meta]"
+    )
+    return from_driver
+
+
+def _find_on_engine_path(engine: FoundEngine, name: str) -> str | None:
+    """Returns the program's path in the engine's ``PATH``; ``None`` if it is missing, or for a container."""
+    if engine.container is not None:
+        return None
+    path = engine.env.get("PATH", SYSTEM_PATH)
+    for reference in ("$PATH", "${PATH}"):
+        path = path.replace(reference, SYSTEM_PATH)
+    directories = filter(posixpath.isabs, path.split(":"))
+    return shutil.which(name, path=":".join(directories))
 
 
 def _load_engine_command(

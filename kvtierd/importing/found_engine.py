@@ -28,6 +28,7 @@ class FoundEngine:
         python: The interpreter of an environment that its script has activated, or of its process.
         user: The account that runs it, or docker's client; "" for root.
         remarks: What import could not take over.
+        missing_arguments: Those of the remarks that tell of an argument that its script does not get.
         sources: The files that its command and variables came from.
         settings: Further settings of ``[[engine]]`` that its surroundings give, such as ``cpus``.
         numa_nodes: The NUMA nodes to whose CPUs it is bound.
@@ -63,6 +64,7 @@ class FoundEngine:
     given_confs: Mapping[Path, str] = dataclasses.field(default_factory=dict)
     given_meta_conf: str = ""
     further_ranks: tuple[FoundEngine, ...] = ()
+    missing_arguments: tuple[str, ...] = ()
 
     def with_further_ranks(self) -> tuple[FoundEngine, ...]:
         return (self, *self.further_ranks)

@@ -18,7 +18,13 @@ from kvtierd.command_lines.budget import ExpansionBudget
 from kvtierd.command_lines.compose import is_compose, read_compose
 from kvtierd.command_lines.docker import CLIENT_PROGRAMS, DockerLine, read_docker_line
 from kvtierd.command_lines.script import BlockKind, Command, Script, read_script
-from kvtierd.command_lines.unknown_parts import NOT_SET, PASTE_ARTIFACT, as_written, find_unknown_parts
+from kvtierd.command_lines.unknown_parts import (
+    MISSING_ARGUMENT,
+    NOT_SET,
+    PASTE_ARTIFACT,
+    as_written,
+    find_unknown_parts,
+)
 from kvtierd.errors import KvtierError
 from kvtierd.importing.container import resolve_mounts
 from kvtierd.importing.container_client import parse_env_file, pass_into_container
@@ -549,8 +555,13 @@ class _EngineSearch:
     def _follow_commands(self, script: Script, context: Invocation) -> None:
         """Follows each command of an evaluated script, and records unreached engine commands as dead ends."""
         file = context.file
-        assumed = [f"{self._files.format_place(u.line, file)}: {u.text} {u.why}" for u in script.assumed]
-        context = dataclasses.replace(context, remarks=(*context.remarks, *assumed))
+        assumed = {u: f"{self._files.format_place(u.line, file)}: {u.text} {u.why}" for u in script.assumed}
+        missing = [remark for part, remark in assumed.items() if part.why == MISSING_ARGUMENT]
+        context = dataclasses.replace(
+            context,
+            remarks=(*context.remarks, *assumed.values()),
+            missing_arguments=(*context.missing_arguments, *missing),
+        )
         # An environment that a subshell has activated ends with it.
         pythons: dict[tuple[int, ...], str] = {(): context.python}
         toolkits: dict[tuple[int, ...], tuple[str, ...]] = {(): context.sourced_cann}
@@ -717,6 +728,7 @@ class _EngineSearch:
             disable_command=inner.disable_command or made.disable_command,
             sources=tuple(dict.fromkeys((*made.sources, *inner.sources))),
             remarks=(*made.remarks, *inner.remarks),
+            missing_arguments=(*made.missing_arguments, *inner.missing_arguments),
             dropped={**made.dropped, **inner.dropped},
         )
         for option, value in entered.options:

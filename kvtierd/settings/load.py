@@ -321,19 +321,19 @@ class _MergedFiles:
             target = (*into_path, key)
             source = (*file_path, key)
             self._origin[target] = (file, line_of(lines, source))
-            if isinstance(value, dict) and isinstance(into.get(key), dict):
+            if isinstance(value, dict):
+                if not isinstance(into.get(key), dict):
+                    into[key] = {}
                 self._merge_table(target, into[key], value, file, lines, source)
             elif target == ("engine",) and isinstance(value, list):
                 self._merge_engines(into.setdefault("engine", []), value, file, lines)
             else:
-                into[key] = {} if isinstance(value, dict) else value
-                if isinstance(value, dict):
-                    self._merge_table(target, into[key], value, file, lines, source)
-                elif isinstance(value, list):  # replaced whole; this only records the lines of its tables
-                    for index, table in enumerate(value):
-                        if isinstance(table, dict):
-                            self._origin[*target, index] = (file, line_of(lines, (*source, index)))
-                            self._merge_table((*target, index), {}, table, file, lines, (*source, index))
+                into[key] = value
+                # A list is replaced whole; this only records the lines of its tables.
+                for index, table in enumerate(value) if isinstance(value, list) else ():
+                    if isinstance(table, dict):
+                        self._origin[*target, index] = (file, line_of(lines, (*source, index)))
+                        self._merge_table((*target, index), {}, table, file, lines, (*source, index))
 
     def _merge_engines(self, into: Any, new: list[Any], file: str, lines: dict[KeyPath, int]) -> None:
         """Merges each new engine into an earlier file's engine of the same name, or else appends it to ``into``."""
@@ -447,9 +447,7 @@ def _deduplicate_errors(errors: list[ErrorDetails]) -> list[ErrorDetails]:
     """Keeps the first error of each key, since a union reports one per member."""
     first_errors: dict[tuple[str | int, ...], ErrorDetails] = {}
     for detail in errors:
-        path = _entry_path(detail["loc"])
-        if path not in first_errors:
-            first_errors[path] = detail
+        first_errors.setdefault(_entry_path(detail["loc"]), detail)
     return list(first_errors.values())
 
 

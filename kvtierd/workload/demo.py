@@ -15,7 +15,6 @@ import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
-from types import TracebackType
 from typing import Literal, Self
 
 from kvtierd.base.events import NO_PLAN_EVENT
@@ -117,9 +116,7 @@ class DemoNode:
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._clean_up()
 
     @property
@@ -287,6 +284,36 @@ class DemoNode:
             asyncio.run(run_nft(HostView(), removal_commands(table_name(str(self.directory / "run")))))
             cleanup(self.directory / "run" / "emulation")
             shutil.rmtree(self.directory, ignore_errors=True)
+
+
+def wait_persisted(node: DemoNode) -> None:
+    """Waits until the pool has blocks and has stopped growing, because blocks are stored asynchronously."""
+
+    def has_pool_blocks(reply: pb.StatusReply) -> bool:
+        return any(tier.name == "L3" and tier.used_bytes for tier in reply.tiers)
+
+    node.wait_for("the blocks to reach the pool", has_pool_blocks)
+    wait_for_settled_status(node)
+
+
+def wait_for_settled_status(node: DemoNode) -> pb.StatusReply:
+    """Returns the first status whose tier figures were read after this call and equal the previous reading."""
+    figures: list[tuple[int, int, int]] = []
+    changed_at = 0.0
+
+    def track_settling(reply: pb.StatusReply) -> bool:
+        """Records the reply's tier figures, and returns whether every tier was read again since the last change."""
+        nonlocal figures, changed_at
+        newest = [(tier.used_bytes, tier.query_tokens, tier.hit_tokens) for tier in reply.tiers]
+        if newest != figures:
+            figures = newest
+            changed_at = time.monotonic()
+        unchanged_seconds = time.monotonic() - changed_at
+        # The same figures from the same reading prove nothing.
+        read_again = [t.HasField("age_seconds") and t.age_seconds < unchanged_seconds for t in reply.tiers]
+        return bool(read_again) and all(read_again)
+
+    return node.wait_for("the figures of the engine and the pool", track_settling)
 
 
 async def _kill_leftovers(directory: Path, kind: str) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import time
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
@@ -21,7 +20,6 @@ class Completion:
 
     text: str
     ttft_seconds: float
-    total_seconds: float
     usage: dict[str, Any]
 
 
@@ -53,9 +51,7 @@ def complete(
         raise _error_for_failure(
             answer.failure, f"the request to {host}:{port} failed: {answer.failure.text}"
         )
-    return Completion(
-        answer.text, answer.first_seconds or 0.0, time.perf_counter() - answer.started, answer.usage
-    )
+    return Completion(answer.text, answer.first_seconds or 0.0, answer.usage)
 
 
 def served_model(host: str, port: int) -> str:

@@ -335,7 +335,7 @@ def _send_load(directory: Path, note: Note) -> None:
 def _demo() -> Any:
     """What demo prints at its end, without the minute before it."""
     told = io.StringIO()
-    passes = [DemoPass("cold", (Completion("t", 0.1, 0.2, {"prompt_tokens": 9}),), HitTokens(1, 1))]
+    passes = [DemoPass("cold", (Completion("t", 0.1, {"prompt_tokens": 9}),), HitTokens(1, 1))]
     report = Report([{}], "", [Path("report.html")])
     with contextlib.redirect_stdout(told):
         _print_json(passes, filled(pb.StatusReply.DESCRIPTOR, {}), report, same=True, seconds=1.0)

@@ -14,8 +14,7 @@ import pytest
 
 from kvtierd.base.liveness import is_running
 from kvtierd.errors import KvtierError
-from kvtierd.workload.demo import LONG_TIMEOUT_ENGINE
-from kvtierd.workload.demo_figures import wait_persisted
+from kvtierd.workload.demo import LONG_TIMEOUT_ENGINE, wait_persisted
 from tests.support.demo_node import TEXT, ask, kvtierctl, units, was_started_with
 from tests.support.nodes import RealNode
 from tests.support.waiting import PATIENCE_SECONDS, wait_until

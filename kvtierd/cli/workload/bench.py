@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import enum
+import dataclasses
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, cast
+from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 
 import typer
 
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 bench_app = typer.Typer(
     help="Send a workload to an engine, measure it by tier, compare and report.", no_args_is_help=True
 )
+
+_TimeUnit = Literal["s", "ms", "us", "ns"]
 
 UrlOption = Annotated[
     str | None, typer.Option("--url", metavar="URL", help="The server: http://HOST:PORT. Or --engine.")
@@ -67,13 +69,6 @@ KeyFileOption = Annotated[
     Path | None,
     typer.Option("--api-key-file", metavar="FILE", help="File with the API key; default: OPENAI_API_KEY."),
 ]
-
-
-class _TimeUnit(enum.StrEnum):
-    S = "s"
-    MS = "ms"
-    US = "us"
-    NS = "ns"
 
 
 @bench_app.command()
@@ -157,20 +152,14 @@ def run(
     """
     from kvtierd.workload.load.start import RunRequest, read_api_key, run_load
 
-    load = _build_load_settings(
-        model,
-        concurrency,
-        max_tokens,
-        rate,
-        arrival=arrival,
+    load = dataclasses.replace(
+        _build_load_settings(model, concurrency, max_tokens, rate, api=api, arrival=arrival, warm_up=warm_up),
         burst_size=burst_size,
         speed=speed,
         seed=seed,
-        api=api,
-        stop_at_eos=stop_at_eos,
-        warm_up=warm_up,
-        timeout=timeout,
-        deadline=deadline,
+        ignore_eos=not stop_at_eos,
+        request_seconds=timeout,
+        deadline_seconds=deadline,
     )
     _warn_of_ignored_run_options(context, load.arrival, has_url=url is not None)
     display = ProgressLine(quiet=as_json)
@@ -183,7 +172,7 @@ def run(
         label=label or output.name,
         # The option's default is never used: without --trace-block, None has the size detected.
         trace_block_tokens=trace_block if was_given(context, "trace_block") else None,
-        time_unit=None if time_unit is None else time_unit.value,
+        time_unit=time_unit,
         chars_per_token=chars_per_token,
         extra=_parse_extra_fields(extra),
         progress_seconds=0.5 if display.is_on_terminal else 10.0,
@@ -229,13 +218,7 @@ def _build_load_settings(
     *,
     api: str,
     arrival: str | None = None,
-    burst_size: int = 1,
-    speed: float = 1.0,
-    seed: int = 0,
-    stop_at_eos: bool = False,
     warm_up: int | None = None,
-    timeout: float = 600.0,
-    deadline: float | None = None,
 ) -> LoadSettings:
     """Returns the load for these options. The default arrival is poisson with a ``rate``, and closed without.
 
@@ -263,16 +246,9 @@ def _build_load_settings(
         concurrency=concurrency,
         arrival=cast("Arrival", arrival_kind),
         rate=rate or 0.0,
-        burst_size=burst_size,
-        speed=speed,
-        seed=seed,
         max_tokens=max_tokens,
-        ignore_eos=not stop_at_eos,
         api=cast("Any", api),
-        # By default there is one warm-up request for each concurrent conversation, and at most four.
         warm_up=min(concurrency or 4, 4) if warm_up is None else warm_up,
-        request_seconds=timeout,
-        deadline_seconds=deadline,
     )
 
 
@@ -373,25 +349,12 @@ def aisbench_config(
 
     if not model:
         raise UsageError("AISBench needs --model, the name that the server lists")
-    load = _build_load_settings(
-        model, concurrency, max_tokens, rate, api=api, stop_at_eos=stop_at_eos, warm_up=0
-    )
+    load = _build_load_settings(model, concurrency, max_tokens, rate, api=api)
+    load = dataclasses.replace(load, ignore_eos=not stop_at_eos)
     target = _resolve_load_target(url, engine, None, None, settings, socket)
     run_salt = secrets.token_hex(4) if salt is None else salt
     sessions, _, notes = read_sessions(RunRequest(dataset, output, load, limit=limit), run_salt, join=False)
-    config = write_config(
-        output,
-        sessions,
-        url=target.url,
-        model=model,
-        tokenizer=tokenizer,
-        concurrency=concurrency or 1,
-        # The same default as for bench run: ``DEFAULT_TOKENS`` in ``kvtierd.workload.load.runner``.
-        max_tokens=max_tokens or 128,
-        rate=rate or 0.0,
-        api=load.api,
-        ignore_eos=not stop_at_eos,
-    )
+    config = write_config(output, sessions, load, url=target.url, tokenizer=tokenizer)
     notes += config.notes
     if as_json:
         files = [str(f) for f in config.files]
@@ -459,7 +422,8 @@ def compare(
             hint="if that is meant: the same with --yes",
         )
     import_optional("matplotlib", "draw the report's plots")  # before the engine is restarted for nothing
-    load = _build_load_settings(model, concurrency, max_tokens, rate, api=api, timeout=timeout)
+    load = _build_load_settings(model, concurrency, max_tokens, rate, api=api)
+    load = dataclasses.replace(load, request_seconds=timeout)
     display = ProgressLine(quiet=as_json)
     request = RunRequest(
         dataset, output, load, limit=limit, progress_seconds=0.5 if display.is_on_terminal else 10.0
@@ -469,7 +433,7 @@ def compare(
     follows_starts = not was_given(context, "ready")
     comparison = Comparison(engine, settings_path(settings)[0].absolute(), request, ready, follows_starts)
     for number in (signal.SIGTERM, signal.SIGHUP):  # like Ctrl-C: the settings are put back
-        signal.signal(number, _raise_keyboard_interrupt)
+        signal.signal(number, signal.default_int_handler)
     with connect(settings, socket) as client, display as say:
         outcome = run_all(comparison, client, api_key=key, say=say)
     written_report = write_report(outcome.last_passes, output)
@@ -492,11 +456,6 @@ def compare(
         raise typer.Exit(130)
     if outcome.ended:
         raise typer.Exit(1)
-
-
-def _raise_keyboard_interrupt(number: int, _: object) -> None:
-    del number
-    raise KeyboardInterrupt
 
 
 @bench_app.command()

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import enum
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
@@ -42,22 +41,6 @@ class _MultiValueCommand(VerbCommand):
         return super().parse_args(ctx, expanded)
 
 
-class _CountMode(enum.StrEnum):
-    VALID_ONLY = "valid-only"
-    ALL_LINES = "all-lines"
-
-
-class _Format(enum.StrEnum):
-    QA = "qa"
-    MULTI_TURN = "multi-turn"
-    OPENAI = "openai"
-
-
-class _YesNo(enum.StrEnum):
-    TRUE = "True"
-    FALSE = "False"
-
-
 @dataset_app.command("convert", cls=_MultiValueCommand)
 def convert(
     context: typer.Context,
@@ -82,17 +65,18 @@ def convert(
         ),
     ] = None,
     count_mode: Annotated[
-        _CountMode, typer.Option(help="What --top-n counts: chosen records, or lines read.")
-    ] = _CountMode.VALID_ONLY,
+        Literal["valid-only", "all-lines"],
+        typer.Option(help="What --top-n counts: chosen records, or lines read."),
+    ] = "valid-only",
     alternate_order: Annotated[
-        _YesNo, typer.Option(help="Every second repetition runs backwards.")
-    ] = _YesNo.TRUE,
+        Literal["True", "False"], typer.Option(help="Every second repetition runs backwards.")
+    ] = "True",
     output_format: Annotated[
-        _Format,
+        Literal["qa", "multi-turn", "openai"],
         typer.Option(
             help="qa: one question per line; multi-turn: ShareGPT; openai: messages, one conversation per line."
         ),
-    ] = _Format.MULTI_TURN,
+    ] = "multi-turn",
     rounds: Annotated[int, typer.Option(min=1, help="Questions in a conversation (not for qa).")] = 4,
     tokenizer: Annotated[
         Path | None,
@@ -111,7 +95,7 @@ def convert(
 
     if min_length > max_length:
         raise UsageError(f"--min-length {min_length} is above --max-length {max_length}")
-    if output_format is _Format.QA:
+    if output_format == "qa":
         warn_of_ignored(context, "with --output-format qa", "rounds")
     defaults = ConvertOptions()
     options = ConvertOptions(
@@ -122,9 +106,9 @@ def convert(
         max_length=max_length,
         repeat=repeat,
         source_fields=tuple(source_fields or defaults.source_fields),
-        count_mode=count_mode.value,
-        alternate_order=alternate_order is _YesNo.TRUE,
-        output_format=output_format.value,
+        count_mode=count_mode,
+        alternate_order=alternate_order == "True",
+        output_format=output_format,
         rounds=rounds,
     )
     encode = load_tokenizer(tokenizer) if tokenizer else None

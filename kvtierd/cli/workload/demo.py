@@ -142,8 +142,8 @@ def demo(
     passes [{name, ttft_seconds, prompt_tokens, l1_tokens, l3_tokens, computed_tokens}], same_output, seconds, status,
     comparison {runs, files}.
     """
+    from kvtierd.workload.demo import wait_for_settled_status
     from kvtierd.workload.demo_errors import reword_errors
-    from kvtierd.workload.demo_figures import wait_for_settled_status
     from kvtierd.workload.optional_imports import check_demo_packages
 
     started = time.monotonic()
@@ -169,7 +169,9 @@ def demo(
         # Entering the node starts its daemon. The node cleans up when the block is left, and when its start fails.
         with reword_errors(), _make_demo_node(say, engine, python, str(model or HUB_MODEL)) as node:
             if comparison:
-                _prepare_cache_comparison()  # while the node starts
+                from kvtierd.workload.demo_compare import load_comparison_libraries, run_demo_comparison
+
+                load_comparison_libraries()  # while the node starts
             node.wait_ready()
             passes = _run_passes(node, _read_prompt_texts(prompts, length), say)
             reply = wait_for_settled_status(node) if as_json else None
@@ -177,7 +179,12 @@ def demo(
             say("")
             if not as_json:
                 _print_passes(passes)
-            report = _run_cache_comparison(node, say) if comparison else None
+            report = None
+            if comparison:
+                say.begin_step(
+                    "Comparing no cache, L1 alone, and L1 with the pool, on more text than L1 holds"
+                )
+                report = run_demo_comparison(node, say)
     # A real engine's cold prefill may differ in the last bits; what the tiers return must not.
     compared = passes if engine == REFERENCE_ENGINE else passes[1:]
     same = all(p.answers[i].text == compared[0].answers[i].text for p in compared for i in range(prompts))
@@ -198,20 +205,6 @@ def demo(
         )
     if not as_json:
         _print_conclusion(passes, engine, report)
-
-
-def _prepare_cache_comparison() -> None:
-    from kvtierd.workload.demo_compare import load_comparison_libraries
-
-    load_comparison_libraries()
-
-
-def _run_cache_comparison(node: DemoNode, say: _StepPrinter) -> Report:
-    """Restarts and measures the engine without a cache, with L1, and with the pool; returns the written report."""
-    from kvtierd.workload.demo_compare import run_demo_comparison
-
-    say.begin_step("Comparing no cache, L1 alone, and L1 with the pool, on more text than L1 holds")
-    return run_demo_comparison(node, say)
 
 
 def _make_demo_node(say: Callable[[str], None], engine: str, python: Path | None, model: str) -> DemoNode:
@@ -260,7 +253,7 @@ def _run_passes(node: DemoNode, texts: list[str], say: _StepPrinter) -> list[Dem
     If the reuse gate supports this MemCache, also kills the MetaService, restarts the engine and adds a fourth pass.
     """
     from kvtierd.mmc_conf.versions import GATED_VERSIONS
-    from kvtierd.workload.demo_figures import wait_persisted
+    from kvtierd.workload.demo import wait_persisted
     from kvtierd.workload.stream import served_model
 
     model = served_model("127.0.0.1", node.engine_port)
@@ -287,7 +280,7 @@ def _send_prompts(
 
     Waits for the hit counters to settle, unless every answer has the engine's own account; ``counted`` is then zero.
     """
-    from kvtierd.workload.demo_figures import wait_for_settled_status
+    from kvtierd.workload.demo import wait_for_settled_status
     from kvtierd.workload.stream import complete
 
     before = _hit_token_counters(node.status())

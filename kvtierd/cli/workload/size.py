@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import enum
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
@@ -17,25 +16,8 @@ if TYPE_CHECKING:
     from kvtierd.workload.sizing.ssd import SsdSetup
 
 
-class Series(enum.StrEnum):
-    """The hardware series that --series accepts."""
-
-    I300_A2 = "300I-A2"
-    I800_A2 = "800I-A2"
-    A3 = "A3"
-    A5 = "A5"
-    EMULATED = "emulated"
-
-
-class Form(enum.StrEnum):
-    """The trace formats that --form accepts."""
-
-    QA = "qa"
-    SHAREGPT = "sharegpt"
-    OPENAI = "openai"
-    MOONCAKE = "mooncake"
-    VLLM_LOG = "vllm-log"
-
+_Series = Literal["300I-A2", "800I-A2", "A3", "A5", "emulated"]
+_Form = Literal["qa", "sharegpt", "openai", "mooncake", "vllm-log"]
 
 _MAX_HOST_BYTES = 4096 * TIB
 _SOURCE_PANEL = "Bytes per token"
@@ -173,7 +155,7 @@ def size(
         ),
     ] = None,
     form: Annotated[
-        Form | None,
+        _Form | None,
         typer.Option("--form", help="Trace format; default: detected.", rich_help_panel=_TRACE_PANEL),
     ] = None,
     tokenizer: Annotated[
@@ -234,8 +216,8 @@ def size(
         ),
     ] = None,
     series: Annotated[
-        Series, typer.Option("--series", help="Hardware series.", rich_help_panel=_POOL_PANEL)
-    ] = Series.I800_A2,
+        _Series, typer.Option("--series", help="Hardware series.", rich_help_panel=_POOL_PANEL)
+    ] = "800I-A2",
     nodes: Annotated[
         int,
         typer.Option(
@@ -302,14 +284,14 @@ def size(
         input_tokens=input_tokens or 0,
         output_tokens=output_tokens or 0,
         trace=trace,
-        form=form.value if form else None,
+        form=form,
         tokenizer=tokenizer,
         concurrent=concurrent,
         sample_rate=sample,
         share=share,
         plot=plot,
         ssd=setup,
-        series=series.value,
+        series=series,
         nodes=nodes,
         evict_high=evict_high,
         evict_low=evict_low,

@@ -43,14 +43,14 @@ LineRejecter = Callable[[bytes, str], bool]
 
 
 def read_records(
-    path: Path, skips: Skips, *, max_record_bytes: int = MAX_TEXT_BYTES, progress: Progress | None = None
+    path: Path, skips: Skips, *, max_record_bytes: int = MAX_TEXT_BYTES
 ) -> Iterator[tuple[str, dict[str, Any]]]:
     """Yields each record's location and the record. A location is ``FILE:LINE``, or ``FILE[INDEX]`` in a document.
 
     Raises:
         WorkloadError: ``dataset.*``, if the file cannot be read. Single bad lines are counted in ``skips``.
     """
-    for where, value in read_values(path, skips, max_record_bytes=max_record_bytes, progress=progress):
+    for where, value in read_values(path, skips, max_record_bytes=max_record_bytes):
         if value is not None:
             yield where, value
 

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from kvtierd.base.text_files import Progress
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.dataset.conversations import (
     Conversation,
@@ -18,7 +17,6 @@ from kvtierd.workload.dataset.conversations import (
 )
 from kvtierd.workload.dataset.forms import Form, detect_form, use_input_as_prompt, why_not_a_request
 from kvtierd.workload.dataset.records import read_records
-from kvtierd.workload.dataset.sessions import WHOLE_PROMPT_FIELD, unpack_sessions
 from kvtierd.workload.dataset.skips import KNOWN_FORMS, Skips
 from kvtierd.workload.dataset.times import TimeUnit, detect_time_unit
 
@@ -27,6 +25,9 @@ _MIN_AGREEMENT: Final = 0.9
 _USUAL_BLOCK_TOKENS: Final = (512, 128, 16, 64, 256, 1024, 32, 2048)  # of equal fits, the first is taken
 _FIRST_GENERATED_ID: Final = -(2**62)  # far from the ids of any trace
 _TRACE_FORMS: Final = ("mooncake", "lengths")
+# The field that marks a turn which never needs its session's history put in front.
+_WHOLE_PROMPT_FIELD: Final = "has its whole prompt"
+_MAX_SESSION_DEPTH: Final = 8
 
 
 class RequestReader:
@@ -47,14 +48,11 @@ class RequestReader:
         *,
         form: Form | None = None,
         time_unit: TimeUnit | None = None,
-        progress: Progress | None = None,
     ) -> None:
         self._path = path
         self._skips = skips
         self._unknown_fields = ""
-        records = self._filter_known_forms(
-            unpack_sessions(read_records(path, skips, progress=progress)), form
-        )
+        records = self._filter_known_forms(_unpack_sessions(read_records(path, skips)), form)
         first = list(itertools.islice(records, 1))
         self.form: Form | None = None
         if first:
@@ -121,7 +119,7 @@ class RequestReader:
             earlier = latest.get(parsed.session)
             if (
                 earlier
-                and WHOLE_PROMPT_FIELD not in record
+                and _WHOLE_PROMPT_FIELD not in record
                 and _is_incremental_turn(earlier, request, block_tokens)
             ):
                 self._skips.add("a turn without its session's prefix was appended to the history", where)
@@ -160,6 +158,54 @@ class RequestReader:
             else:
                 self._unknown_fields = self._unknown_fields or ", ".join(record)[:200]
                 self._skips.add("no question, conversations or messages", where)
+
+
+def _unpack_sessions(records: Iterator[tuple[str, dict[str, Any]]]) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yields a Mooncake record for each request of a session record, and other records unchanged, with locations.
+
+    WEKA's traces of coding agents have a whole session in each record.
+    Block ids are made unique to their session, unless ``hash_id_scope`` is "global". Timestamps are dropped, and the
+    think time becomes the delay.
+    """
+    for number, (where, record) in enumerate(records, 1):
+        requests = list(_flatten_requests(record, 0)) if "requests" in record else ()
+        if not any("in" in request for request in requests):
+            yield where, record
+            continue
+        # Block ids count within their session, unless the file says otherwise.
+        offset = 0 if record.get("hash_id_scope") == "global" else number << 32
+        for request in requests:
+            ids = request.get("hash_ids")
+            if isinstance(ids, list):
+                ids = [block + offset if isinstance(block, int) else block for block in ids]
+            think_seconds = request.get("think_time")
+            turn = {
+                "input_length": request.get("in"),
+                "output_length": request.get("out"),
+                "hash_ids": ids,
+                "session_id": f"{record.get('id', '')}#{number}",
+                _WHOLE_PROMPT_FIELD: True,
+            }
+            if isinstance(think_seconds, int | float):
+                turn["delay"] = 1000 * think_seconds
+            yield where, turn
+
+
+def _flatten_requests(group: dict[str, Any], depth: int) -> Iterator[dict[str, Any]]:
+    """Yields the requests of a session, including the requests of sub-agents.
+
+    Entries that are no objects, and groups from ``_MAX_SESSION_DEPTH`` on, are dropped.
+    """
+    entries = group.get("requests")
+    if not isinstance(entries, list) or depth >= _MAX_SESSION_DEPTH:
+        return
+    for entry in entries:
+        if not isinstance(entry, dict):
+            continue
+        if "requests" in entry:
+            yield from _flatten_requests(entry, depth + 1)
+        else:
+            yield entry
 
 
 def _count_fitting(requests: Sequence[TraceRequest], size: int) -> int:

@@ -14,9 +14,9 @@ from typing import Any, Final, NamedTuple
 
 from kvtierd.base.files import PRIVATE_MODE, mode_for_output, write_atomic
 from kvtierd.errors import WorkloadError
-from kvtierd.workload.load.client import Api
 from kvtierd.workload.load.origin import ServerOrigin, parse_origin
 from kvtierd.workload.load.prompts import LoadSession
+from kvtierd.workload.load.runner import DEFAULT_TOKENS, LoadSettings
 
 MODEL: Final = "kvtierd_model"
 DATASET: Final = "kvtierd_dataset"
@@ -126,17 +126,7 @@ class AisBenchConfig(NamedTuple):
 
 
 def write_config(
-    output: Path,
-    sessions: Sequence[LoadSession],
-    *,
-    url: str,
-    model: str,
-    tokenizer: Path,
-    concurrency: int,
-    max_tokens: int,
-    rate: float = 0.0,
-    api: Api = "chat",
-    ignore_eos: bool = True,
+    output: Path, sessions: Sequence[LoadSession], load: LoadSettings, *, url: str, tokenizer: Path
 ) -> AisBenchConfig:
     """Writes AISBench's model, dataset and prompt files into ``output``, and returns the paths and the command.
 
@@ -150,7 +140,7 @@ def write_config(
     origin = parse_origin(url)
     questions = [(s.id, s.system, s.questions()) for s in sessions]
     is_multi_turn = any(len(q) > 1 for _, _, q in questions)
-    if is_multi_turn and api != "chat":
+    if is_multi_turn and load.api != "chat":
         raise WorkloadError(
             "AISBench sends chats of several turns to /v1/chat/completions only",
             hint="--api chat",
@@ -163,9 +153,7 @@ def write_config(
     template = _CHAT_FILE if is_multi_turn else _QA_FILE
     contents = {
         data: _render_sharegpt_json(questions) if is_multi_turn else _render_qa_jsonl(questions),
-        output / "models" / f"{MODEL}.py": _render_model_file(
-            origin, model, tokenizer, concurrency, max_tokens, rate, api, ignore_eos=ignore_eos
-        ),
+        output / "models" / f"{MODEL}.py": _render_model_file(origin, tokenizer, load),
         output / "datasets" / f"{DATASET}.py": template.format(path=str(data)),
     }
     for path, text in contents.items():
@@ -178,30 +166,20 @@ def write_config(
     return AisBenchConfig(sorted(contents), command, notes)
 
 
-def _render_model_file(
-    origin: ServerOrigin,
-    model: str,
-    tokenizer: Path,
-    concurrency: int,
-    max_tokens: int,
-    rate: float,
-    api: Api,
-    *,
-    ignore_eos: bool,
-) -> str:
+def _render_model_file(origin: ServerOrigin, tokenizer: Path, load: LoadSettings) -> str:
     return _MODEL_FILE.format(
-        type="VLLMCustomAPIChat" if api == "chat" else "VLLMCustomAPI",
+        type="VLLMCustomAPIChat" if load.api == "chat" else "VLLMCustomAPI",
         tokenizer=str(tokenizer.absolute()),
-        model=model,
-        rate=rate,
+        model=load.model,
+        rate=load.rate,
         tries=TRIES,
         host=origin.host,
         port=origin.port,
         url=origin.url if origin.prefix else "",
-        max_tokens=max_tokens,
-        concurrency=concurrency,
+        max_tokens=load.max_tokens or DEFAULT_TOKENS,
+        concurrency=load.concurrency or 1,
         tls=origin.scheme == "https",
-        ignore_eos=ignore_eos,
+        ignore_eos=load.ignore_eos,
     )
 
 

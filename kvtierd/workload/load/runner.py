@@ -127,7 +127,8 @@ class LoadRun:
         started = time.time()
         self._files.begin(self._build_result(started, "running"))
         try:
-            await _run_unless_stopped(stop, self._prepare())
+            if not await _run_until_stopped(stop, self._prepare()):
+                raise KeyboardInterrupt
         except BaseException:
             self._files.discard()  # nothing was measured
             raise
@@ -261,25 +262,13 @@ class LoadRun:
 
     async def _send_load(self, stop: asyncio.Event) -> EndReason:
         """Sends the sessions until they finish, fail too often, time out or ``stop`` is set, and returns which."""
-        closed = self._settings.arrival == "closed"
-        work = asyncio.create_task(self._run_closed_loop() if closed else self._run_open_loop())
-        stopped = asyncio.create_task(stop.wait())
-        try:
-            await asyncio.wait(
-                {work, stopped},
-                timeout=self._settings.deadline_seconds,
-                return_when=asyncio.FIRST_COMPLETED,
-            )
-            if work.done():
-                return "gave-up" if work.result() else "finished"
-            return "interrupted" if stopped.done() else "deadline"
-        finally:
-            for task in (work, stopped):
-                task.cancel()
-            await asyncio.gather(work, stopped, return_exceptions=True)
+        work = self._run_closed_loop() if self._settings.arrival == "closed" else self._run_open_loop()
+        if await _run_until_stopped(stop, work, self._settings.deadline_seconds):
+            return "gave-up" if self._has_given_up else "finished"
+        return "interrupted" if stop.is_set() else "deadline"
 
-    async def _run_closed_loop(self) -> bool:
-        """Runs all sessions, ``concurrency`` at a time. Returns whether the run gave up after repeated failures."""
+    async def _run_closed_loop(self) -> None:
+        """Runs all sessions, ``concurrency`` at a time, unless the run gives up after repeated failures."""
         waiting = iter(self._sessions)
 
         async def run_waiting_sessions() -> None:
@@ -292,12 +281,11 @@ class LoadRun:
         async with asyncio.TaskGroup() as workers:
             for _ in range(count):
                 workers.create_task(run_waiting_sessions())
-        return self._has_given_up
 
-    async def _run_open_loop(self) -> bool:
+    async def _run_open_loop(self) -> None:
         """Starts the sessions on schedule, up to ``concurrency`` at a time, and waits until all have ended.
 
-        Returns whether the run gave up after repeated failures.
+        Starts no more once the run has given up after repeated failures.
         """
         limit = asyncio.Semaphore(self._settings.concurrency) if self._settings.concurrency else None
 
@@ -319,7 +307,6 @@ class LoadRun:
                 if self._has_given_up:
                     break
                 running.create_task(run_session(session, planned))
-        return self._has_given_up
 
     def _start_times(self) -> Iterator[float]:
         settings = self._settings
@@ -477,15 +464,17 @@ class LoadRun:
         }
 
 
-async def _run_unless_stopped(stop: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:
-    """Awaits ``work``. Cancels the work and raises ``KeyboardInterrupt`` if ``stop`` is set first."""
+async def _run_until_stopped(
+    stop: asyncio.Event, work: Coroutine[Any, Any, None], seconds: float | None = None
+) -> bool:
+    """Awaits ``work``, and returns whether it finished. Cancels it if ``stop`` is set or ``seconds`` pass first."""
     task = asyncio.create_task(work)
     stopped = asyncio.create_task(stop.wait())
     try:
-        await asyncio.wait({task, stopped}, return_when=asyncio.FIRST_COMPLETED)
-        if not task.done():
-            raise KeyboardInterrupt
-        task.result()
+        await asyncio.wait({task, stopped}, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        if task.done():
+            task.result()
+        return task.done()
     finally:
         task.cancel()
         stopped.cancel()

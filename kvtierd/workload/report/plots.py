@@ -121,7 +121,7 @@ def timeline_plot(
             failed = [r.started_seconds for r in run.records if not r.ok]
             if failed:
                 above.plot(failed, [0] * len(failed), "x", color="#cc3311", label=f"{len(failed)} failed")
-                _add_legend_if_labelled(above)
+                above.legend(loc="best", fontsize=9, frameon=False)
             above.set_title(run.label)
             above.update_datalim([(0, 0)])
             above.margins(y=0.1)
@@ -221,11 +221,6 @@ def import_headless_pyplot() -> Any:
     matplotlib = import_optional("matplotlib", PURPOSE)
     matplotlib.use("Agg")
     return import_optional("matplotlib.pyplot", PURPOSE)
-
-
-def _add_legend_if_labelled(axes: Any) -> None:
-    if axes.get_legend_handles_labels()[0]:
-        axes.legend(loc="best", fontsize=9, frameon=False)
 
 
 def _render_figure(figure: Any, runs: Sequence[RunData], name: str, title: str) -> RenderedPlot:

@@ -18,7 +18,7 @@ from kvtierd.plan.inventory import HugepagePool, Inventory
 from kvtierd.plan.model import HugepagePlan, PoolPlan, Series
 from kvtierd.plan.pool.memory import plan_hugepages, plan_pool
 from kvtierd.plan.remarks import Remarks
-from kvtierd.quantities import GIB, MIB, format_size
+from kvtierd.quantities import GIB, MIB, format_size, size_setting
 from kvtierd.settings import PoolSettings
 from kvtierd.settings.policy import PolicySettings
 
@@ -260,16 +260,8 @@ def _smaller_pool_note(kv_bytes: int, cards: int, nodes: int, series: Series, va
         return ""
     return (
         f"with evict_high = {MAX_EVICT_HIGH} and evict_low = {_TIGHT_EVICT_LOW} dram ="
-        f' "{_format_size_setting(plan.capacity_bytes)}" would hold it, with less room for bursts'
+        f' "{size_setting(plan.capacity_bytes)}" would hold it, with less room for bursts'
     )
-
-
-def _format_size_setting(size: int) -> str:
-    """Formats a size exactly, in the syntax of the settings."""
-    for unit, factor in (("GiB", GIB), ("MiB", MIB)):
-        if size % factor == 0:
-            return f"{size // factor}{unit}"
-    return str(size)
 
 
 def _render_pool_settings(pool: PoolSettings, comments: Sequence[str]) -> str:
@@ -278,7 +270,7 @@ def _render_pool_settings(pool: PoolSettings, comments: Sequence[str]) -> str:
     The section has only ``dram``, the two thresholds and, if above 1, ``holders``.
     """
     lines = [f"# {line}" for line in comments]
-    lines += ["[pool]", f'dram = "{_format_size_setting(pool.dram)}"  # of the whole host']
+    lines += ["[pool]", f'dram = "{size_setting(pool.dram)}"  # of the whole host']
     if pool.holders > 1:
         lines.append(f"holders = {pool.holders}")
     lines += [f"evict_high = {pool.evict_high}", f"evict_low = {pool.evict_low}"]

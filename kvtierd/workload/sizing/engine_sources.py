@@ -6,7 +6,7 @@ import asyncio
 import os
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from kvtierd.base.http import HttpError, http_request
 from kvtierd.base.text_files import read_log, read_text, reraise_file_errors
@@ -84,10 +84,3 @@ async def _scrape(url: str) -> str:
             code="sizing.metrics",
         )
     return answer.body.decode("utf-8", "replace")
-
-
-def round_for_json(value: float | None) -> Any:
-    """Returns a whole number as an integer, any other rounded to three decimals, and ``None`` unchanged."""
-    if value is None:
-        return None
-    return int(value) if value == int(value) else round(value, 3)

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from kvtierd.errors import KvtierError
 from kvtierd.workload.sizing.demand import PoolSize
-from kvtierd.workload.sizing.engine_sources import round_for_json
 from kvtierd.workload.sizing.figures import TokenFigure
 from kvtierd.workload.sizing.hit_rates import HitRates
 from kvtierd.workload.sizing.ssd import SsdCurve
@@ -102,7 +101,7 @@ class Estimate:
             return {
                 "bytes_per_token": round(per_token)
                 if is_measured and per_token is not None
-                else round_for_json(per_token),
+                else _round_for_json(per_token),
                 "gb_per_1k_tokens": None if gb is None else round(gb, 6),
                 "kv_tokens": figure.kv_tokens,
                 "kv_bytes": figure.kv_bytes,
@@ -112,7 +111,7 @@ class Estimate:
 
         return figure_as_dict(best) | {
             "sources": [
-                {**figure_as_dict(f), "bytes_on_cards": round_for_json(f.bytes_on_cards)}
+                {**figure_as_dict(f), "bytes_on_cards": _round_for_json(f.bytes_on_cards)}
                 for f in self.figures
             ],
             "engines": [
@@ -166,3 +165,10 @@ def _pool_dict(pool: PoolSize) -> dict[str, Any]:
         "series": pool.series,
         "settings": pool.settings,
     }
+
+
+def _round_for_json(value: float | None) -> Any:
+    """Returns a whole number as an integer, any other rounded to three decimals, and ``None`` unchanged."""
+    if value is None:
+        return None
+    return int(value) if value == int(value) else round(value, 3)

@@ -18,7 +18,6 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Literal, TypeVar
 
-from kvtierd.base.text_files import Progress
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.dataset.conversations import Conversation, TraceRequest
 from kvtierd.workload.dataset.forms import Form
@@ -65,7 +64,6 @@ def read_trace(
     tokenizer: Path | None = None,
     concurrent: int = 1,
     rate: float | None = None,
-    progress: Progress | None = None,
 ) -> tuple[BlockTrace, TraceFacts]:
     """Reads a whole dataset or trace, and returns its block references and statistics.
 
@@ -77,12 +75,11 @@ def read_trace(
         tokenizer: ``tokenizer.json``, or a directory that has one. ``None``: one byte of text is one token.
         concurrent: So many conversations go on at a time, in turns; 1: one after the other.
         rate: Share of the blocks to sample; see :class:`BlockTrace`.
-        progress: Called with the bytes read so far.
 
     Raises:
         WorkloadError: ``sizing.form``, ``sizing.tokenizer``, ``sizing.block-size``, and those of reading datasets.
     """
-    reader = RequestReader(path, skips, form=form, progress=progress)
+    reader = RequestReader(path, skips, form=form)
     if reader.form is None:
         raise reader.empty_error(unknown_form=bool(skips.total) and not skips.hint)
     import_optional("numpy", "compute hit rates against pool sizes")

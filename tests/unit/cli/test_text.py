@@ -140,7 +140,7 @@ def show_plugins(text):
 
 
 def show_demo(text):
-    passes = [demo.DemoPass(text, (Completion("t", 0.1, 0.2, {"prompt_tokens": 9}),), demo.HitTokens(1, 1))]
+    passes = [demo.DemoPass(text, (Completion("t", 0.1, {"prompt_tokens": 9}),), demo.HitTokens(1, 1))]
     demo._print_passes(passes)
 
 

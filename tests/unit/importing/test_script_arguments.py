@@ -59,3 +59,11 @@ def test_a_missing_argument_is_named(tmp_path):
 def test_arguments_that_cannot_be_used_are_refused(tmp_path, files, arguments):
     paths = [write_file(tmp_path / name, text) for name, text in files.items()]
     assert run_import(*paths, "--args", arguments).error["code"] == "import.arguments"
+
+
+def test_a_refusal_names_the_argument_that_the_script_did_not_get(tmp_path):
+    script = tmp_path / "run.sh"
+    script.write_text('export ASCEND_RT_VISIBLE_DEVICES="0,x$1"\nvllm serve /models/m\n')
+    why = run_import(script, "--args", "").error["why"]
+    assert "is '0,x', not a list of numbers" in why
+    assert "run.sh:1: $1 is empty, since the script gets fewer arguments" in why

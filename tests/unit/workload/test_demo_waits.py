@@ -9,7 +9,7 @@ import pytest
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import KvtierError
 from kvtierd.units import procfs
-from kvtierd.workload import demo, demo_figures
+from kvtierd.workload import demo
 from kvtierd.workload.progress_deadline import ProgressDeadline
 from tests.support import waiting
 
@@ -30,7 +30,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch):
     clock = Clock()
-    for module in (demo, demo_figures, waiting):
+    for module in (demo, waiting):
         monkeypatch.setattr(module, "time", clock)
     monkeypatch.setattr(demo, "ProgressDeadline", functools.partial(ProgressDeadline, clock=clock.monotonic))
     monkeypatch.setattr(procfs, "read_tree_usage", lambda pid: (0.0, 0))
@@ -105,7 +105,7 @@ def test_blocks_that_are_stored_late_and_counted_seldom_are_awaited(node, clock)
         return pb.StatusReply(tiers=[pb.Tier(name="L3", used_bytes=used_bytes, age_seconds=age_seconds)])
 
     node.status = status
-    demo_figures.wait_persisted(node)
+    demo.wait_persisted(node)
     assert clock.now == 50
 
 

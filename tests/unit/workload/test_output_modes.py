@@ -9,7 +9,7 @@ import pytest
 
 from kvtierd.workload.dataset.convert import ConvertOptions, convert
 from kvtierd.workload.dataset.sample import write_sample
-from kvtierd.workload.load.aisbench import LoadSession, write_config
+from kvtierd.workload.load.aisbench import LoadSession, LoadSettings, write_config
 from kvtierd.workload.load.results import RunFiles
 
 PROMPT = "a private question"
@@ -37,15 +37,7 @@ def test_a_test_set_is_private_also_over_a_public_one(tmp_path):
 
 def test_of_aisbench_s_files_only_the_prompts_are_private(tmp_path):
     sessions = [LoadSession("1", "", lambda: (PROMPT,))]
-    write_config(
-        tmp_path,
-        sessions,
-        url="http://127.0.0.1:1",
-        model="m",
-        tokenizer=Path("/t"),
-        concurrency=1,
-        max_tokens=1,
-    )
+    write_config(tmp_path, sessions, LoadSettings("m"), url="http://127.0.0.1:1", tokenizer=Path("/t"))
     files = [path for path in tmp_path.rglob("*") if path.is_file()]
     assert {(PROMPT in path.read_text(), mode_of(path)) for path in files} == {(True, 0o600), (False, 0o644)}
 

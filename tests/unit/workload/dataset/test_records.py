@@ -5,7 +5,7 @@ import pytest
 from backports import zstd
 
 from kvtierd.errors import WorkloadError
-from kvtierd.workload.dataset.records import Skips, read_records
+from kvtierd.workload.dataset.records import Skips, read_records, read_values
 
 
 def records(path, skips=None, **more):
@@ -160,6 +160,6 @@ def test_a_missing_file_and_a_directory(tmp_path):
 
 def test_progress_reaches_the_size_of_the_file(tmp_path):
     path, told = write(tmp_path, gzip.compress(TEXT)), []
-    list(read_records(path, Skips(), progress=told.append))
+    list(read_values(path, Skips(), progress=told.append))
     assert told == sorted(told)
     assert told[-1] == path.stat().st_size
