@@ -7,7 +7,7 @@ lines and lines that begin with ``#``, silently drops lines without ``=``, and s
 
 from __future__ import annotations
 
-import io
+import re
 import unicodedata
 from dataclasses import dataclass
 
@@ -20,6 +20,7 @@ MAX_LINE_BYTES = 4096
 MAX_PROBLEMS = 200
 """Checking stops after this many problems, so that hostile input costs bounded time and memory."""
 
+_LINE = re.compile(rb"^.*", re.MULTILINE)
 _BLANKS = b" \t\r\n"
 _UTF8_BOM = b"\xef\xbb\xbf"
 _WIDE_BOMS = (b"\xff\xfe", b"\xfe\xff")
@@ -75,8 +76,8 @@ def parse_conf(data: bytes, *, drops_foreign_keys: bool = True) -> ParsedConf:
                 "warning",
             )
         )
-    for number, raw in enumerate(io.BytesIO(data), 1):
-        parsed = _parse_line(number, raw)
+    for number, line in enumerate(_LINE.finditer(data), 1):
+        parsed = _parse_line(number, line[0])
         if isinstance(parsed, ConfProblem):
             problems.append(parsed)
         elif parsed is not None:

@@ -130,16 +130,16 @@ def check_settings(
 
 
 def check_drop_in(
-    file: Path, environment: Mapping[str, str] | None = None, *, main: Path | None = None
+    file: Path, environment: Mapping[str, str] | None = None
 ) -> tuple[Path | None, tuple[SettingsProblem, ...]]:
     """Validates a drop-in. Returns the main file that it was checked with, if any, and all problems.
 
     Never raises.
 
-    ``main`` defaults to the kvtierd.toml beside the ``conf.d`` that holds the file. Without a main file each value
+    The main file is the kvtierd.toml beside the ``conf.d`` that holds the file. Without a main file each value
     is checked on its own: required keys and rules between keys depend on the other files.
     """
-    main = main or main_file_of(file)
+    main = main_file_of(file)
     if main is not None:
         others = [other for other in drop_ins(main) if other.name != file.name]
         return main, _load_and_validate(
