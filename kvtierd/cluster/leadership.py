@@ -95,9 +95,8 @@ class LeadershipState:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PeerContact:
-    """One other member of the election as the coordinator sees it, for ``kvtierctl peers``."""
+    """How this node's last calls to and from a peer went."""
 
-    name: str
     voter: bool
     last_contact_seconds: float | None  # time since it last called or answered; None if it never did
     problem: str = ""
@@ -129,10 +128,6 @@ class Coordinator(Protocol):
 
         A witness, a node without a MetaService and a paused node may not.
         """
-        ...
-
-    def peers(self) -> tuple[PeerContact, ...]:
-        """Returns the last contact with each other party that takes part in choosing the master."""
         ...
 
     async def hand_over(self, to: str) -> None:

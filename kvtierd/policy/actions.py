@@ -184,8 +184,7 @@ class NodeActions:
         timeout_seconds = REMOTE_REMOVAL_SECONDS if remove_unit else LONGEST_WAIT_SECONDS
         self._remote_changes += 1
         try:
-            return await network.change_holders(
-                node,
+            return await network.link(node).change_holders(
                 epoch,
                 f"{epoch}-{self._nonce}-{token}",
                 reason,

@@ -191,7 +191,7 @@ async def test_a_member_that_was_set_up_as_an_etcd_of_its_own_elects_nobody(thre
     three.etcd.members[0].start_alone()
 
     def problem():
-        return next(peer.problem for peer in cluster.nodes[node].peers() if peer.name == stray.endpoint)
+        return cluster.nodes[node].client.contacts[stray.endpoint].problem
 
     await cluster.until(lambda: "belongs to another etcd" in problem(), 60.0)
     cluster.tasks.pop(node).cancel()

@@ -212,9 +212,11 @@ async def test_what_is_no_etcd():
     cluster = Cluster(None, ["a"], [EtcdCoordinator(config, boot="boot")])
     cluster.begin()
     await cluster.until(lambda: cluster.leadership("a").why not in {"", "etcd has not answered yet"})
-    await cluster.until(lambda: all(contact.problem for contact in cluster.nodes["a"].peers()))
+    await cluster.until(
+        lambda: all(contact.problem for contact in cluster.nodes["a"].client.contacts.values())
+    )
     assert cluster.leadership("a").role == "unknown"
-    problems = {contact.name: contact.problem for contact in cluster.nodes["a"].peers()}
+    problems = {name: contact.problem for name, contact in cluster.nodes["a"].client.contacts.items()}
     assert "refused" in problems["127.0.0.1:1"].lower(), problems
     with pytest.raises(ClusterError):
         await cluster.nodes["a"].hand_over("b")

@@ -101,9 +101,7 @@ class PeerTls:
             raise _cannot_listen_error(address, "")
         return port
 
-    def channel(
-        self, peer: str, *, port: int | None = None, options: Sequence[tuple[str, Any]] = ()
-    ) -> grpc.aio.Channel:
+    def channel(self, peer: str, *, options: Sequence[tuple[str, Any]] = ()) -> grpc.aio.Channel:
         """Opens an authenticated channel to a configured peer.
 
         Args:
@@ -114,7 +112,7 @@ class PeerTls:
         Raises:
             ClusterError: ``cluster.no-such-node``; a certificate cannot be used (``certs.*``).
         """
-        return cast("grpc.aio.Channel", self._open_channel(self._grpc_api, peer, port, options))
+        return cast("grpc.aio.Channel", self._open_channel(self._grpc_api, peer, options))
 
     def probe_health(self, peer: str, timeout_seconds: float) -> bool:
         """Sends a blocking health check and returns whether it succeeded, which with TLS proves mutual trust.
@@ -124,14 +122,14 @@ class PeerTls:
         try:
             if not self.cluster.insecure:
                 read_own_certificate(self.cluster.tls)  # fails without the warning that a reload would log
-            with self._open_channel(grpc, peer, None, [("grpc.use_local_subchannel_pool", 1)]) as channel:
+            with self._open_channel(grpc, peer, [("grpc.use_local_subchannel_pool", 1)]) as channel:
                 health = health_pb2_grpc.HealthStub(channel)
                 health.Check(health_pb2.HealthCheckRequest(), timeout=timeout_seconds)
         except (grpc.RpcError, ClusterError):
             return False
         return True
 
-    def _open_channel(self, api: Any, peer: str, port: int | None, options: Sequence[tuple[str, Any]]) -> Any:
+    def _open_channel(self, api: Any, peer: str, options: Sequence[tuple[str, Any]]) -> Any:
         """Opens a channel to a configured peer, with mutual TLS unless insecure. Raises ``ClusterError``.
 
         ``api`` is ``grpc.aio``, or ``grpc`` for a channel whose calls block.
@@ -140,7 +138,7 @@ class PeerTls:
         if listed is None:
             raise ClusterError(f"{peer} is not among the peers", code="cluster.no-such-node")
         host = f"[{listed.address}]" if ":" in listed.address else listed.address
-        target = f"{host}:{port or self.cluster.port}"
+        target = f"{host}:{self.cluster.port}"
         arguments: list[tuple[str, Any]] = [("grpc.enable_http_proxy", 0), *options]
         if self.cluster.insecure:
             return api.insecure_channel(target, options=arguments)

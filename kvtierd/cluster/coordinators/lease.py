@@ -39,7 +39,7 @@ from kvtierd.cluster.election.messages import (
     Send,
 )
 from kvtierd.cluster.election.view import ElectionRole
-from kvtierd.cluster.leadership import ClusterView, LeadershipState, NodeRole, PeerContact
+from kvtierd.cluster.leadership import ClusterView, LeadershipState, NodeRole
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.settings import ClusterSettings
@@ -194,18 +194,6 @@ class LeaseCoordinator:
         self._why_ineligible = why
         if self._elector is not None:
             self._elector.set_eligible(eligible, why)
-
-    def peers(self) -> tuple[PeerContact, ...]:
-        """Returns the last contact with each other voter; while no master is known, a refusal counts as a problem."""
-        refusals: dict[str, str] = {}
-        # At other times the refusals are from an earlier campaign.
-        if self._elector is not None and not self.leadership.master:
-            refusals = self._elector.view(self._now()).refusals
-        contacts = (self._network.contact(name) for name in self._config.others)
-        return tuple(
-            dataclasses.replace(contact, problem=contact.problem or refusals.get(contact.name, ""))
-            for contact in contacts
-        )
 
     async def hand_over(self, to: str) -> None:
         """Releases the lease in favour of another voter, and waits up to ``HAND_OVER_SECONDS`` to tell the voters.

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from kvtierd.cluster.coordinators.master_tracker import MasterTracker
-from kvtierd.cluster.leadership import LeadershipState, NodeRole, PeerContact
+from kvtierd.cluster.leadership import LeadershipState, NodeRole
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
 
@@ -55,11 +55,6 @@ class ObserverCoordinator:
 
     def set_eligible(self, eligible: bool, why: str = "") -> None:
         """Does nothing: a non-voting node never becomes the master."""
-
-    def peers(self) -> tuple[PeerContact, ...]:
-        """Returns the last contact with each voter."""
-        voters = self._network.settings.voters
-        return tuple(self._network.contact(name) for name in voters if name != self._network.node)
 
     async def hand_over(self, to: str) -> None:
         """Raises ``cluster.not-master``."""

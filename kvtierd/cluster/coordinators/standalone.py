@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from kvtierd.cluster.leadership import LeadershipState, NodeRole, PeerContact
+from kvtierd.cluster.leadership import LeadershipState, NodeRole
 from kvtierd.errors import ClusterError
 from kvtierd.settings import ClusterSettings
 
@@ -32,9 +32,6 @@ class StandaloneCoordinator:
 
     def set_eligible(self, eligible: bool, why: str = "") -> None:
         """Does nothing: there is no other candidate."""
-
-    def peers(self) -> tuple[PeerContact, ...]:
-        return ()
 
     async def hand_over(self, to: str) -> None:
         """Raises ``cluster.no-such-node``."""

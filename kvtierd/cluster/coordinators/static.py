@@ -17,7 +17,7 @@ from kvtierd.base.backoff import backoff_seconds
 from kvtierd.base.clock import boottime_seconds, unix_seconds
 from kvtierd.base.tasks import Job, spawn, write_in_thread
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
-from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState, NodeRole, PeerContact
+from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState, NodeRole
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError, KvtierError
 
@@ -136,10 +136,6 @@ class StaticCoordinator:
         self._eligible = eligible
         self._why_ineligible = why
         self._wake.set()
-
-    def peers(self) -> tuple[PeerContact, ...]:
-        """Returns the last contact with each other node."""
-        return tuple(self._network.contact(name) for name in self._network.links)
 
     async def hand_over(self, to: str) -> None:
         """Makes another node the master, which has its new epoch on disk when this returns.

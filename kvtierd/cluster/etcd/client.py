@@ -19,7 +19,6 @@ from typing import Any
 import grpc
 import structlog
 
-from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.tasks import suppress_and_log
 from kvtierd.cluster.etcd.v3 import rpc_pb2 as pb
 from kvtierd.cluster.etcd.v3 import rpc_pb2_grpc as _stubs
@@ -63,9 +62,8 @@ class _ClusterIdError(EtcdError):
 
 @dataclasses.dataclass(slots=True)
 class EtcdMemberContact:
-    """The last contact with a member. ``at_seconds`` is ``None`` if it has never answered."""
+    """The last contact with a member. ``cluster_id`` is ``None`` if it has never answered."""
 
-    at_seconds: float | None = None
     problem: str = ""
     cluster_id: int | None = None
 
@@ -74,19 +72,13 @@ class EtcdClient:
     """A gRPC client for one etcd member at a time. All calls come from one asyncio loop."""
 
     def __init__(
-        self,
-        endpoints: tuple[str, ...],
-        tls: EtcdTlsSettings | None,
-        *,
-        attempt_seconds: float,
-        clock: Callable[[], float] = boottime_seconds,
+        self, endpoints: tuple[str, ...], tls: EtcdTlsSettings | None, *, attempt_seconds: float
     ) -> None:
         self.contacts = {endpoint: EtcdMemberContact() for endpoint in endpoints}
         # Never empty: ``ClusterSettings`` refuses mode etcd without endpoints.
         self._endpoints = endpoints
         self._tls = tls
         self._attempt_seconds = attempt_seconds
-        self._clock = clock
         self._endpoint_index = 0
         self._cluster_id: int | None = None
         # Leads to ``endpoint``, and is shared by requests and the watch: closing it ends them all.
@@ -208,7 +200,6 @@ class EtcdClient:
         If the id is not accepted, switches to the next member and raises ``_ClusterIdError``.
         """
         contact = self.contacts[endpoint]
-        contact.at_seconds = self._clock()
         contact.cluster_id = cluster_id
         if cluster_id != self._cluster_id and self._has_majority(cluster_id):
             # The members whose problem is their cluster id. They must be found before the accepted id changes,

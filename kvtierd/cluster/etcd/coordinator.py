@@ -30,7 +30,7 @@ from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
 from kvtierd.cluster.etcd.config import EtcdConfig
 from kvtierd.cluster.etcd.keys import EtcdKeys, EtcdSnapshot, LeaderKeyHolder
 from kvtierd.cluster.etcd.terms import Term, TermOperations, TermOverError
-from kvtierd.cluster.leadership import LeadershipState, NodeRole, PeerContact
+from kvtierd.cluster.leadership import LeadershipState, NodeRole
 from kvtierd.errors import ClusterError
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import EtcdTlsSettings
@@ -92,9 +92,7 @@ class EtcdCoordinator:
             clock: ``CLOCK_BOOTTIME``.
         """
         self.config = config
-        self.client = client or EtcdClient(
-            config.endpoints, tls, attempt_seconds=config.attempt_seconds, clock=clock
-        )
+        self.client = client or EtcdClient(config.endpoints, tls, attempt_seconds=config.attempt_seconds)
         self._keys = EtcdKeys(config.prefix, config.cluster)
         self._terms = TermOperations(config, self.client, boot or kernel_boot_id(), clock)
         self._clock = clock
@@ -152,19 +150,6 @@ class EtcdCoordinator:
             self._eligible = eligible
             self._why_ineligible = why
             self._wake.set()
-
-    def peers(self) -> tuple[PeerContact, ...]:
-        """Returns the last contact with each etcd member, since the members decide who is the master.
-
-        Only one member is asked at a time, so the others' last contact may be old.
-        """
-        now = self._clock()
-        return tuple(
-            PeerContact(
-                endpoint, True, None if c.at_seconds is None else max(0.0, now - c.at_seconds), c.problem
-            )
-            for endpoint, c in self.client.contacts.items()
-        )
 
     async def hand_over(self, to: str) -> None:
         """Releases this node's term in favour of ``to``, or raises ``ClusterError`` as ``Coordinator`` describes.

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Any, TypeVar, cast
 
@@ -16,13 +15,13 @@ from kvtierd.base.clock import boottime_seconds, monotonic_seconds, unix_seconds
 from kvtierd.base.events import Event
 from kvtierd.base.problems import Problem
 from kvtierd.base.releases import judge_releases
+from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.events import events_from_wire
 from kvtierd.cluster.peers.facts import ClockOffset, NodeFacts, PoolDrain, ShutdownNotice
 from kvtierd.cluster.peers.logs import line_from_wire
 from kvtierd.cluster.peers.refusals import RefusalCounter
-from kvtierd.cluster.peers.security import PeerSecurity
 from kvtierd.cluster.peers.wire import (
     KEEPALIVE_SECONDS,
     MAX_TEXT_CHARS,
@@ -90,7 +89,6 @@ class PeerLink:
         answered_seconds: When a call to it last succeeded.
         facts_at_seconds: When the peer last sent its facts.
         facts: The facts that the peer last sent; ``None`` also if its release is too old.
-        calls: How many calls went out, and came back well or not, by method.
     """
 
     def __init__(
@@ -98,13 +96,12 @@ class PeerLink:
         node: str,
         cluster: str,
         name: str,
-        security: PeerSecurity,
+        security: PeerTls,
         refusals: RefusalCounter,
         *,
         max_backoff_seconds: float = 5.0,
         keepalive_seconds: float = KEEPALIVE_SECONDS,
         now: Callable[[], float] = boottime_seconds,
-        wall: Callable[[], float] = unix_seconds,
     ) -> None:
         self.name = name
         self.problem = ""
@@ -113,14 +110,12 @@ class PeerLink:
         self.facts_at_seconds: float | None = None
         self.facts: NodeFacts | None = None
         self.clock = ClockOffset()
-        self.calls: Counter[str] = Counter()
         self._too_old: Problem | None = None
         self._node = node
         self._cluster = cluster
         self._security = security
         self._refusals = refusals
         self._now = now
-        self._wall = wall
         self._channel: grpc.aio.Channel | None = None
         self._methods: Any = None
         self._pending_health_check: grpc.aio.Call | None = None
@@ -172,7 +167,7 @@ class PeerLink:
 
         Raises ``ClusterError`` if the call fails, or the reply is malformed or names another node.
         """
-        asked_unix_seconds = self._wall()
+        asked_unix_seconds = unix_seconds()
         started = monotonic_seconds()
         reply = await self._call("Hello", request, pb.HelloReply, timeout_seconds)
         elapsed = monotonic_seconds() - started
@@ -291,7 +286,6 @@ class PeerLink:
         )
         methods = await self._ensure_stub()
         call = methods.Logs(request, timeout=None if follow else timeout_seconds, metadata=self._metadata)
-        self.calls["Logs"] += 1
         try:
             async for line in call:
                 if line.code:
@@ -339,7 +333,6 @@ class PeerLink:
         call = (await self._ensure_stub()).WatchView(
             request, timeout=timeout_seconds, metadata=self._metadata
         )
-        self.calls["WatchView"] += 1
         try:
             async for view in call:
                 self.record_contact()
@@ -392,7 +385,6 @@ class PeerLink:
 
     async def _call(self, method: str, request: Any, reply: type[Reply], timeout_seconds: float) -> Reply:
         """Makes a unary call, records the outcome on the link, and returns the reply or raises ``ClusterError``."""
-        self.calls[method] += 1
         methods = await self._ensure_stub()
         try:
             answer = await getattr(methods, method)(request, timeout=timeout_seconds, metadata=self._metadata)
@@ -429,7 +421,6 @@ class PeerLink:
     def _record_malformed(self, error: ClusterError) -> ClusterError:
         """Records a malformed reply as the link's problem and as a refusal, and returns ``error`` to be raised."""
         self.problem = error.message
-        self.calls["malformed"] += 1
         self._refusals.record(self.name, "malformed-answer", error.message, what="answer refused")
         return error
 
@@ -451,10 +442,9 @@ class PeerLink:
     ) -> ClusterError:
         """Records a failed call as the link's problem and as a refusal, and returns the error to raise.
 
-        A view stream's timeout is only counted. Unless the peer refused the call, a health check is queued.
+        A view stream's timeout is not recorded. Unless the peer refused the call, a health check is queued.
         """
         code, cause, why = classify_rpc_error(error, timeout_seconds)
-        self.calls[f"{method} failed"] += 1
         if code == "cluster.refused":
             self.record_contact()
         else:

@@ -12,6 +12,7 @@ import structlog
 
 from kvtierd.base.clock import boottime_seconds, monotonic_seconds
 from kvtierd.base.problems import Problem
+from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.leadership import LeadershipState, NodeRole, PeerContact
 from kvtierd.cluster.peers.facts import NodeFacts, ShutdownNotice, describe_mismatches
@@ -19,7 +20,6 @@ from kvtierd.cluster.peers.heartbeat import HELLO_SECONDS, HeartbeatSender, roun
 from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import PeerLink, close_links
 from kvtierd.cluster.peers.refusals import RefusalCounter
-from kvtierd.cluster.peers.security import PeerSecurity
 from kvtierd.cluster.peers.server import PeerServer, RpcHandlers
 from kvtierd.cluster.peers.view_stream import ViewStream
 from kvtierd.cluster.peers.wire import KEEPALIVE_SECONDS, LARGE_CLUSTER, LARGE_CLUSTER_KEEPALIVE_SECONDS
@@ -55,7 +55,7 @@ class PeerNetwork:
         self,
         settings: ClusterSettings,
         node: str,
-        security: PeerSecurity,
+        security: PeerTls,
         *,
         facts: Callable[[], NodeFacts] | None = None,
         handlers: RpcHandlers | None = None,
@@ -218,48 +218,6 @@ class PeerNetwork:
         """
         return await self.link(to).take_over(epoch, timeout_seconds)
 
-    async def prepare(self, to: str, epoch: int, seconds: float, timeout_seconds: float) -> None:
-        """Has a peer start the MetaService that it will need as the next master; returns when it answers.
-
-        ``seconds`` is how long that standby MetaService may run.
-
-        Raises:
-            ClusterError: it refuses, cannot be reached, or its MetaService does not come up.
-        """
-        await self.link(to).prepare(epoch, seconds, timeout_seconds)
-
-    async def change_holders(
-        self,
-        to: str,
-        epoch: int,
-        token: str,
-        reason: str,
-        timeout_seconds: float,
-        *,
-        add_bytes: int = 0,
-        remove_unit: str = "",
-        resize_unit: str = "",
-    ) -> tuple[str, int]:
-        """Has a peer add or remove a pool holder, or resize an engine; returns the unit and its memory in bytes.
-
-        ``add_bytes`` is the engine's new total with ``resize_unit``, and is ignored with ``remove_unit``. ``token``
-        identifies a repeated request.
-
-        After a timeout or a lost connection, the peer may still complete the change.
-
-        Raises:
-            ClusterError: it cannot be reached; or it refuses or fails, and then nothing has changed.
-        """
-        return await self.link(to).change_holders(
-            epoch,
-            token,
-            reason,
-            timeout_seconds,
-            add_bytes=add_bytes,
-            remove_unit=remove_unit,
-            resize_unit=resize_unit,
-        )
-
     def set_master_hint(self, master: str) -> None:
         """Records the likely master before any view names it, and wakes the view stream on a change."""
         if master != self.hint:
@@ -274,7 +232,7 @@ class PeerNetwork:
             for at_seconds in (link.last_contact_seconds, link.answered_seconds)
         )
         problem = link.too_old.text if link.too_old else link.problem or link.clock.problem()
-        return PeerContact(name, name in self._voters, contact, problem, answer)
+        return PeerContact(name in self._voters, contact, problem, answer)
 
     # -- what the daemon shows
 

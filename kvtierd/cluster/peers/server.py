@@ -21,6 +21,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from kvtierd.base.clock import boottime_seconds, unix_seconds
 from kvtierd.base.events import Event
 from kvtierd.base.tasks import run_shielded
+from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.cluster.election.messages import AnyMessage, LeaseRefusal, VoteRefusalReason
 from kvtierd.cluster.peers.events import events_to_wire
 from kvtierd.cluster.peers.facts import NodeFacts, PoolDrain
@@ -29,7 +30,6 @@ from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.cluster.peers.logs import MAX_LINES, MAX_LOG_STREAMS, ReadLogs, line_to_wire
 from kvtierd.cluster.peers.refusals import RefusalCounter
-from kvtierd.cluster.peers.security import PeerSecurity
 from kvtierd.cluster.peers.wire import (
     HEARTBEAT_SECONDS,
     MAX_MESSAGE_BYTES,
@@ -52,9 +52,8 @@ from kvtierd.errors import ClusterError, KvtierError
 
 SLOW_WATCHER_SECONDS = 5.0  # a watcher that has not taken a view by then is dropped
 MAX_ADDED_PEERS = 64  # while the server runs; its limit on calls leaves room for them
-STREAMS_PER_PEER = (
-    2  # the newest ones count: of a peer that connects again the old one may not have ended yet
-)
+# The newest ones count: of a peer that connects again the old one may not have ended yet.
+STREAMS_PER_PEER = 2
 CALLS_PER_SECOND = 50.0  # of one peer; an election makes a few
 BURST_CALLS = 200.0
 UNREAD_SECONDS = 2.0  # a call of which no message has come by then: too large, or cut off
@@ -156,32 +155,71 @@ class _UnreadCallDetector(grpc.aio.ServerInterceptor):  # type: ignore[type-arg]
         return handler._replace(request_deserializer=cancel_timer_and_deserialize)
 
 
-class _PeerRpcServicer(peers_pb2_grpc.PeersServicer):
-    """The peer RPCs. Each authenticates its caller, then translates between protobuf and ``RpcHandlers``."""
+class PeerServer(peers_pb2_grpc.PeersServicer):
+    """Serves the other nodes until closed.
+
+    Each RPC authenticates its caller, then translates between protobuf and ``RpcHandlers``.
+
+    Args:
+        host, port: Where to listen; port 0 takes a free one.
+        links: By name, all peers of the settings but this node: who may call, and where it is noted that they did.
+    """
 
     def __init__(
         self,
         cluster: str,
+        host: str,
+        port: int,
+        *,
         handlers: RpcHandlers,
         leader_cache: LeaderCache,
         links: Mapping[str, PeerLink],
-        security: PeerSecurity,
+        security: PeerTls,
         refusals: RefusalCounter,
-        handshakes: HandshakeMonitor,
-        now: Callable[[], float],
+        now: Callable[[], float] = boottime_seconds,
+        new_server: Callable[..., grpc.aio.Server] = grpc.aio.server,
     ) -> None:
+        self._address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        self._security = security
+        self.handshakes = HandshakeMonitor(lambda: security.handshakes, refusals)
         self._cluster = cluster
         self._handlers = handlers
         self._leader_cache = leader_cache
         self._links = links
-        self._security = security
         self._refusals = refusals
-        self._handshakes = handshakes
         self._now = now
         self._buckets: dict[str, _TokenBucket] = {}
         self._log_streams = 0
         # By peer, an event for each open stream, oldest first. Setting it ends the stream before its next write.
         self.streams: dict[str, list[asyncio.Event]] = {}
+        self._server = new_server(
+            options=SERVER_OPTIONS,
+            interceptors=(_UnreadCallDetector(refusals),),
+            # Room for each peer's streams and two other calls, and 64 to spare. It cannot be raised later, so
+            # ``Membership`` asks for a restart when more than ``MAX_ADDED_PEERS`` are added.
+            maximum_concurrent_rpcs=64 + (STREAMS_PER_PEER + 2) * (len(links) + MAX_ADDED_PEERS),
+        )
+        self._health = _PeerHealthServicer(self.handshakes)
+        self.port = port
+        peers_pb2_grpc.add_PeersServicer_to_server(self, self._server)  # type: ignore[no-untyped-call]
+        health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
+
+    async def start(self) -> None:
+        """Binds the port, starts the server and marks the health service as serving.
+
+        Raises:
+            ClusterError: ``cluster.listen``, ``certs.*``.
+        """
+        self.port = self._security.add_port(self._server, self._address)
+        await self._server.start()
+        for service in ("", SERVICE):
+            await self._health.set(service, health_pb2.HealthCheckResponse.SERVING)
+
+    async def close(self, grace_seconds: float = 0.2) -> None:
+        """Ends streams and stops listening."""
+        with contextlib.suppress(grpc.aio.UsageError):
+            await self._health.enter_graceful_shutdown()
+        await self._server.stop(grace_seconds)
 
     async def Elect(self, request: pb.ElectionMessage, context: Context) -> pb.ElectionReply:  # noqa: N802
         """Passes the message to the elector and returns the answers; records refusals that show wrong settings."""
@@ -414,7 +452,7 @@ class _PeerRpcServicer(peers_pb2_grpc.PeersServicer):
         Records a refusal and aborts the call if the caller is not authenticated, is no other listed node, names another
         cluster or calls too often.
         """
-        self._handshakes.record_call(context.peer())
+        self.handshakes.record_call(context.peer())
         try:
             peer = self._security.identify(context.auth_context(), claimed)
         except ClusterError as error:
@@ -507,66 +545,3 @@ def _error_reply(reply_type: type[_Reply], error: KvtierError) -> _Reply:
 
 def _strip_port(address: str) -> str:
     return address.rpartition(":")[0] or address
-
-
-class PeerServer:
-    """Serves the other nodes until closed.
-
-    Args:
-        host, port: Where to listen; port 0 takes a free one.
-        links: By name, all peers of the settings but this node: who may call, and where it is noted that they did.
-    """
-
-    def __init__(
-        self,
-        cluster: str,
-        host: str,
-        port: int,
-        *,
-        handlers: RpcHandlers,
-        leader_cache: LeaderCache,
-        links: Mapping[str, PeerLink],
-        security: PeerSecurity,
-        refusals: RefusalCounter,
-        now: Callable[[], float] = boottime_seconds,
-        new_server: Callable[..., grpc.aio.Server] = grpc.aio.server,
-    ) -> None:
-        self._address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        self._security = security
-        self.handshakes = HandshakeMonitor(lambda: security.handshakes, refusals)
-        self._servicer = _PeerRpcServicer(
-            cluster, handlers, leader_cache, links, security, refusals, self.handshakes, now
-        )
-        self._server = new_server(
-            options=SERVER_OPTIONS,
-            interceptors=(_UnreadCallDetector(refusals),),
-            # Room for each peer's streams and two other calls, and 64 to spare. It cannot be raised later, so
-            # ``Membership`` asks for a restart when more than ``MAX_ADDED_PEERS`` are added.
-            maximum_concurrent_rpcs=64 + (STREAMS_PER_PEER + 2) * (len(links) + MAX_ADDED_PEERS),
-        )
-        self._health = _PeerHealthServicer(self.handshakes)
-        self.port = port
-        peers_pb2_grpc.add_PeersServicer_to_server(self._servicer, self._server)  # type: ignore[no-untyped-call]
-        health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
-
-    @property
-    def streams(self) -> int:
-        """The number of open view streams."""
-        return sum(len(streams) for streams in self._servicer.streams.values())
-
-    async def start(self) -> None:
-        """Binds the port, starts the server and marks the health service as serving.
-
-        Raises:
-            ClusterError: ``cluster.listen``, ``certs.*``.
-        """
-        self.port = self._security.add_port(self._server, self._address)
-        await self._server.start()
-        for service in ("", SERVICE):
-            await self._health.set(service, health_pb2.HealthCheckResponse.SERVING)
-
-    async def close(self, grace_seconds: float = 0.2) -> None:
-        """Ends streams and stops listening."""
-        with contextlib.suppress(grpc.aio.UsageError):
-            await self._health.enter_graceful_shutdown()
-        await self._server.stop(grace_seconds)

@@ -36,7 +36,6 @@ class ViewStream:
 
     Attributes:
         source: The peer whose stream is open; "" for none. A ``target`` becomes the source with its first message.
-        opened: How many streams were opened.
     """
 
     def __init__(
@@ -65,7 +64,6 @@ class ViewStream:
         self._last_master = ""
         self._wake = asyncio.Event()
         self.source = ""
-        self.opened = 0
         leader_cache.listeners.append(self._wake.set)
 
     def wake(self) -> None:
@@ -138,7 +136,6 @@ class ViewStream:
 
         A peer that fails, falls silent or knows of no master gets a back-off.
         """
-        self.opened += 1
         stream = self._links[target].watch(STREAM_SECONDS * random.uniform(0.8, 1.0))
         # The read is a task of its own, so that this loop can wake without cancelling it, which would end the stream.
         reading = self._start_read(stream)

@@ -165,7 +165,7 @@ class ClusterVerbs:
             await self._check_target(to)  # much may have changed meanwhile
         old_epoch = membership.leadership.epoch
         # Its MetaService first: starting one takes seconds, in which nobody would have hits.
-        await membership.network.prepare(to, old_epoch, PERMIT_SECONDS, PREPARE_SECONDS)
+        await membership.network.link(to).prepare(old_epoch, PERMIT_SECONDS, PREPARE_SECONDS)
         if isinstance(membership.coordinator, LeaseCoordinator):
             # Until the target is electable, the MetaService here must keep running.
             await membership.coordinator.wait_for_successor(to)

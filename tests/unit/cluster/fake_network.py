@@ -69,7 +69,7 @@ class FakeNetwork:
         self.hint = master
 
     def contact(self, name):
-        return PeerContact(name, True, None, "no route" if name in self.unreachable else "")
+        return PeerContact(True, None, "no route" if name in self.unreachable else "")
 
 
 class JoinedNetwork(FakeNetwork):

@@ -43,9 +43,10 @@ async def test_three_voters_elect_one_master_and_everybody_follows_over_tls(tmp_
         view = ClusterView(master.leadership.epoch, master.name, "127.0.0.1", "tcp://x:5000", why="serves")
         assert master.network.leader_cache.publish(view)
         await lab.until(lambda: all(n.network.leader_cache.newest == view for n in lab.nodes.values()))
-        assert {p.name for p in lab["d"].coordinator.peers()} == set("abc")
-        assert all(p.last_contact_seconds is not None for p in master.coordinator.peers())
-        assert all(p.problem == "" for n in lab.nodes.values() for p in n.coordinator.peers())
+        assert all(
+            master.network.contact(v).last_contact_seconds is not None for v in "abc" if v != master.name
+        )
+        assert not any(n.network.contact(v).problem for n in lab.nodes.values() for v in "abc" if v != n.name)
         first = next(s for _, s in master.told if s.role == "master")
         await lab.until(lambda: master.told[-1][1].until_seconds > first.until_seconds + LEASE_SECONDS)
         # Nobody turned anybody away. A call that was late on a busy machine is no refusal.
@@ -125,8 +126,7 @@ async def test_a_voter_with_another_list_of_voters_does_not_count_and_that_is_sa
         told = [(line["peer"], line["cause"]) for line in logs if line["event"] == "refused"]
         assert ("c", "digest-differs") in told
         assert len(told) == len(set(told))
-        problems = {p.name: p.problem for p in lab["c"].coordinator.peers()}
-        assert "not the same" in problems["b"]
+        assert "not the same" in lab["c"].leadership.why
         assert not lab.masters()  # a new cluster waits for all of its voters
     finally:
         await lab.stop()
@@ -158,9 +158,7 @@ async def test_a_voter_with_a_damaged_file_does_not_vote_and_says_why_the_others
         await broken.start()
         await lab.until(lambda: "damaged" in broken.leadership.why)
         assert broken.leadership.role == "unknown"
-        await lab.until(
-            lambda: "damaged" in {p.name: p for p in master.coordinator.peers()}[broken.name].problem
-        )
+        await lab.until(lambda: "damaged" in master.network.contact(broken.name).problem)
         assert lab.masters() == [master]
         await master.stop()  # two left, of which one does not vote
         await lab.sleep(2 * LEASE_SECONDS)
@@ -249,7 +247,7 @@ async def test_of_two_hosts_one_is_dead_the_other_is_promoted_and_the_dead_one_c
     async with running(lab):
         await lab.master()
         await lab["a"].stop()
-        await lab.until(lambda: "nothing listens" in lab["b"].coordinator.peers()[0].problem)
+        await lab.until(lambda: "nothing listens" in lab["b"].network.contact("a").problem)
         assert lab["b"].leadership.role == "follower"  # nobody but an operator can know that a is dead
         await lab["b"].coordinator.promote()
         assert lab["b"].leadership.epoch == 2

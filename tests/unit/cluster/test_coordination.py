@@ -118,7 +118,7 @@ async def test_other_peers_are_followed_and_links_to_the_rest_are_kept():
     assert (list(membership.network.links), membership.pending_change) == (["host-b", "d"], None)
     assert membership.network.links["host-b"] is kept
     with pytest.raises(ClusterError, match="host-c is not among the peers"):
-        await membership.network.prepare("host-c", 1, 1.0, 1.0)
+        membership.network.link("host-c")
 
 
 @pytest.mark.parametrize(

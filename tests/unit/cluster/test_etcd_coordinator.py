@@ -115,7 +115,7 @@ async def test_one_of_three(stage):
         seen = stage.leadership(name)
         assert (seen.role, seen.master, seen.epoch) == ("follower", "a", epoch)
         assert seen.until_seconds == FOREVER
-    assert all(contact.voter and contact.name == "etcd:2379" for contact in stage.nodes["b"].peers())
+    assert list(stage.nodes["b"].client.contacts) == ["etcd:2379"]
 
 
 @pytest.mark.slow
@@ -723,7 +723,7 @@ async def test_from_settings():
         "prod", "host-b", ("host-a", "host-b", "host-c"), ("127.0.0.1:1", "127.0.0.1:2"), "/p", 3.0
     )
     assert made.leadership.epoch == 4
-    assert [contact.name for contact in made.peers()] == ["127.0.0.1:1", "127.0.0.1:2"]
+    assert list(made.client.contacts) == ["127.0.0.1:1", "127.0.0.1:2"]
     with contextlib.suppress(asyncio.CancelledError):
         await made.close()
 

@@ -529,15 +529,6 @@ async def test_fitness_reaches_this_elector_and_the_next(scene):
     assert scene.elector.eligible is False
 
 
-async def test_refusals_of_peers_are_shown_while_there_is_no_master(scene):
-    assert {p.name: p.problem for p in scene.coordinator.peers()} == {"b": "it says no", "c": ""}
-    scene.network.unreachable.add("b")
-    assert scene.coordinator.peers()[0].problem == "no route"
-    scene.network.unreachable.clear()
-    await scene.gain()
-    assert {p.problem for p in scene.coordinator.peers()} == {""}
-
-
 async def test_handing_over_gives_the_lease_back_when_the_target_can_take_it(scene):
     await scene.gain()
     scene.script(LeaseLost(5, "handed over to b"), Send("b", query("a", 7)), Send("c", query("a", 7)))

@@ -29,7 +29,7 @@ async def test_a_closed_link_is_an_error_unless_the_caller_is_cancelled(call, is
         )
         link = PeerLink("a", "x", "b", security, RefusalCounter())
         task = asyncio.ensure_future(CALLS[call](link))
-        await until(lambda: link.calls)
+        await until(lambda: link._methods)
         if is_cancelled:
             task.cancel()
         await link.close()

@@ -233,8 +233,8 @@ async def test_only_an_unexpected_error_is_a_failure_after_the_caller_hung_up(
         return fail_after_the_call()
 
     setattr(secure.network.handlers, verb, handler)
-    ask = getattr(secure.link_of("b"), verb)
-    caller = asyncio.create_task(ask("a", 4, *arguments, PATIENCE_SECONDS))
+    ask = getattr(secure.link_of("b").link("a"), verb)
+    caller = asyncio.create_task(ask(4, *arguments, PATIENCE_SECONDS))
     await until(lambda: changes)
     caller.cancel()
     await asyncio.wait([caller, *changes])
@@ -252,14 +252,14 @@ async def test_preparing_and_its_refusal_cross_with_code_reason_and_hint(secure)
 
     other = secure.link_of("b")
     with pytest.raises(ClusterError, match="cannot become the master"):
-        await other.prepare("a", 4, 40.0, 5.0)
+        await other.link("a").prepare(4, 40.0, 5.0)
     secure.network.handlers.prepare = prepare
-    await other.prepare("a", 4, 40.0, 5.0)
+    await other.link("a").prepare(4, 40.0, 5.0)
     with pytest.raises(ClusterError) as raised:
-        await other.prepare("a", 1, 40.0, 5.0)
+        await other.link("a").prepare(1, 40.0, 5.0)
     assert (raised.value.stable_code, raised.value.why) == ("cluster.not-fit", "port taken")
     with pytest.raises(ClusterError):
-        await other.prepare("a", 4, 3600.0, 5.0)  # nobody is given an hour without a lease
+        await other.link("a").prepare(4, 3600.0, 5.0)  # nobody is given an hour without a lease
     assert asked == [("b", 4, 40.0), ("b", 1, 40.0)]
 
 
@@ -531,7 +531,7 @@ async def test_only_a_peers_newest_streams_stay_open(secure):
         async with asyncio.timeout(PATIENCE_SECONDS):
             while await call.read() is not grpc.aio.EOF:
                 pass
-    assert secure.network.server.streams == module.STREAMS_PER_PEER
+    assert sum(map(len, secure.network.server.streams.values())) == module.STREAMS_PER_PEER
     for call in calls[3:]:
         assert not call.done()
         call.cancel()
@@ -561,7 +561,7 @@ async def test_a_watcher_that_goes_away_leaves_nothing_behind(secure):
         pb.WatchRequest(cluster=CLUSTER, sender="b"), timeout=PATIENCE_SECONDS
     )
     await views_of(call, 1)
-    assert secure.network.server.streams == 1
+    assert sum(map(len, secure.network.server.streams.values())) == 1
     call.cancel()
     await until(lambda: not secure.network.server.streams)
 
@@ -587,7 +587,7 @@ async def test_a_watcher_that_does_not_take_what_it_gets_is_dropped_others_go_on
                     pass
     assert secure.refused == {("b", "slow"): 1}
     assert len(logs) == 1
-    await until(lambda: secure.network.server.streams == 1)
+    await until(lambda: sum(map(len, secure.network.server.streams.values())) == 1)
     quick.cancel()
     slow.cancel()
 
@@ -614,18 +614,18 @@ async def test_a_master_has_a_pool_holder_added_or_removed(secure):
 
     other = secure.link_of("b")
     with pytest.raises(ClusterError):
-        await other.change_holders("a", 4, "t1", "the pool is too small", 5.0, add_bytes=1 << 40)
+        await other.link("a").change_holders(4, "t1", "the pool is too small", 5.0, add_bytes=1 << 40)
     secure.network.handlers.change_holders = change_holders
-    assert await other.change_holders("a", 4, "t1", "too small", 5.0, add_bytes=1 << 40) == (
+    assert await other.link("a").change_holders(4, "t1", "too small", 5.0, add_bytes=1 << 40) == (
         "kvtier-pool-added-0",
         1 << 40,
     )
-    assert await other.change_holders("a", 4, "t2", "idle", 5.0, remove_unit="kvtier-pool-added-0") == (
+    assert await other.link("a").change_holders(4, "t2", "idle", 5.0, remove_unit="kvtier-pool-added-0") == (
         "kvtier-pool-added-0",
         64,
     )
     with pytest.raises(ClusterError, match="no added pool holder") as caught:
-        await other.change_holders("a", 4, "t3", "x", 5.0, remove_unit="kvtier-engine-e")
+        await other.link("a").change_holders(4, "t3", "x", 5.0, remove_unit="kvtier-engine-e")
     assert caught.value.stable_code == "act.not-added"
     assert [(c.sender, c.epoch, c.token, c.add_bytes, c.remove_unit) for c in asked] == [
         ("b", 4, "t1", 1 << 40, ""),

@@ -483,8 +483,3 @@ async def test_taking_over_from_a_master_of_which_nothing_was_heard_yet(tmp_path
         await scene.becomes("follower", 1, "a")
         assert await scene.coordinator.take_over("c", 8) == 9
         assert scene.leadership.epoch == 9
-
-
-async def test_its_peers_are_all_the_others(tmp_path):
-    async with running(tmp_path) as scene:
-        assert [peer.name for peer in scene.coordinator.peers()] == ["b", "c"]

@@ -48,7 +48,8 @@ async def serving(peer_tls):
 
 async def ask(peer_tls, port, *, peer="host-a", claimed=""):
     """The name that the server knows the caller by, or the code of its refusal, or UNAVAILABLE."""
-    channel = peer_tls.channel(peer, port=port, options=[("grpc.use_local_subchannel_pool", 1)])
+    peer_tls.cluster = peer_tls.cluster.model_copy(update={"port": port})
+    channel = peer_tls.channel(peer, options=[("grpc.use_local_subchannel_pool", 1)])
     try:
         return (await channel.unary_unary(METHOD)(claimed.encode(), timeout=PATIENCE_SECONDS)).decode()
     except grpc.aio.AioRpcError as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -56,6 +57,7 @@ class FakeCluster:
                 facts=f,
                 clock=mock_of(ClockOffset, seconds=0.25),
                 fetch_events=self.peer_events,
+                prepare=functools.partial(self.prepare, n),
                 is_stopped=False,
             )
             for n, f in self.facts.items()
@@ -71,11 +73,10 @@ class FakeCluster:
                 problem="",
                 send_heartbeats=self.send_heartbeats,
                 leader_cache=self,
-                prepare=self.prepare,
                 facts=lambda: NodeFacts(
                     "a", memcache_version="1.3.0", world_size=16, role=leadership.role, epoch=4
                 ),
-                contact=lambda name: PeerContact(name, True, 1.0, "" if name in self.answers else "no route"),
+                contact=lambda name: PeerContact(True, 1.0, "" if name in self.answers else "no route"),
             )
         self.pool = None  # as the keeper has last seen it
         self.handover, self.link = SwitchoverState(), make_pool(self.node, keeper=self)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -75,7 +76,8 @@ class FakeServices:
 
     def join(self, *, is_master: bool = True) -> None:
         leadership = LeadershipState("master" if is_master else "follower", 4)
-        join_cluster(self.node, leadership, links={"b": None}, change_holders=self._change)
+        link = SimpleNamespace(change_holders=functools.partial(self._change, "b"))
+        join_cluster(self.node, leadership, links={"b": link})
 
     def view(self, state: str, pid: int | None = None, instance: str | None = "1") -> None:
         self.node.supervisor.show(UNIT, state, instance, pid, "so it is")
