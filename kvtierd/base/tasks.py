@@ -175,6 +175,14 @@ def _wake_sleepers(loop: asyncio.AbstractEventLoop, at_seconds: float) -> None:
             woken.set_result(None)
 
 
+async def wait_for_event(event: asyncio.Event, seconds: float | None) -> None:
+    """Waits until the event is set or the time is over; ``None`` sets no limit."""
+    # ``asyncio.wait_for`` of Python 3.11 may lose a cancellation.
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await event.wait()
+
+
 async def wait_until(condition: Callable[[], object], seconds: float, poll_seconds: float) -> bool:
     """Polls until the condition holds or the time is over. Returns whether it holds."""
     loop = asyncio.get_running_loop()

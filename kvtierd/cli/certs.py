@@ -30,11 +30,6 @@ if TYPE_CHECKING:
 certs_app = typer.Typer(help="Manage the certificates for mutual TLS between nodes.", no_args_is_help=True)
 
 
-@certs_app.callback()
-def _group_callback() -> None:
-    """Manage the certificates for mutual TLS between nodes."""
-
-
 @certs_app.command()
 def init(
     directory: Annotated[

@@ -383,15 +383,9 @@ def _control_unit(
         else:
             _set_stop_interrupt_notice([unit])
         reply = client.control_unit(unit, f"ACTION_{action.upper()}", wait, follows_starts=follows_starts)
-    answer = reply.unit
     final_warnings.update(filter(None, [reply.note]))
-    if as_json:
-        print_json(message_dict(answer))
-    else:
-        _print_unit_state(answer)
     wanted = {"stopped"} if action == "stop" else {"ready"}
-    if wait > 0 and answer.state not in wanted and not answer.standby:
-        raise typer.Exit(1)
+    _print_and_check_units([reply.unit], as_json, wanted=wanted if wait > 0 else set(), as_list=False)
 
 
 def unit_reason(unit: pb.Unit) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib.metadata
 import platform
 
@@ -19,11 +20,8 @@ def version(
     not installed beside kvtierd; engines may have their own).
     """
     daemon = None
-    try:
-        with connect(settings, socket, any_release=True) as client:
-            daemon = client.version().version
-    except KvtierError:
-        daemon = None
+    with contextlib.suppress(KvtierError), connect(settings, socket, any_release=True) as client:
+        daemon = client.version().version
     versions = {
         "kvtierctl": __version__,
         "daemon": daemon,

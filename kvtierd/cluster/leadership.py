@@ -10,6 +10,8 @@ import enum
 from collections.abc import Callable
 from typing import Protocol
 
+from kvtierd.errors import ClusterError
+
 FOREVER = float("inf")
 
 
@@ -149,3 +151,10 @@ class Coordinator(Protocol):
     async def close(self) -> None:
         """Closes connections without giving up leadership."""
         ...
+
+
+def not_master_error(node: str) -> ClusterError:
+    """Returns the error of ``Coordinator.hand_over`` on a node that is not the master."""
+    return ClusterError(
+        f"{node} is not the master, so it has nothing to hand over", code="cluster.not-master"
+    )

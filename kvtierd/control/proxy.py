@@ -6,14 +6,13 @@ gRPC does not expose the caller's pid, so it listens behind this proxy, where on
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import socket
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import structlog
 
-from kvtierd.base.tasks import spawn
+from kvtierd.base.tasks import spawn, wait_for_event
 from kvtierd.endpoint.relay.pump import ClientConnection, ServerConnection
 
 log = structlog.get_logger(__name__)
@@ -42,9 +41,7 @@ class ControlProxy:
             self._server.close()
         if self._connections:
             self._all_closed.clear()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(FLUSH_SECONDS):
-                    await self._all_closed.wait()
+            await wait_for_event(self._all_closed, FLUSH_SECONDS)
         for connection in list(self._connections):
             connection.cut()
 

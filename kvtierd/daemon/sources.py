@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordination import HASH_SEED
@@ -330,10 +329,6 @@ class NodeSources:
         """Returns the peers' engines that use the pool, except for peers whose facts are stale."""
         return [
             EngineIdentity(name, e.unit, e.group, e.hash_seed)
-            for name, facts in self._fresh_facts()
+            for name, facts in self._node.membership.peer_facts(self._node.settings.policy.stale).items()
             for e in facts.engines
         ]
-
-    def _fresh_facts(self) -> Iterable[tuple[str, NodeFacts]]:
-        """Returns each peer's name and facts, except for facts older than ``[policy] stale``."""
-        return self._node.membership.peer_facts(self._node.settings.policy.stale).items()

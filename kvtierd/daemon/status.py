@@ -126,10 +126,6 @@ class StatusCollector:
             now_unix_seconds=unix_seconds(),
         )
 
-    def change_notes(self) -> list[str]:
-        """Returns what is unfinished of a change on this node, for the status of the cluster."""
-        return self.table.change_notes()
-
 
 def hit_proof_messages(node: Node, views: Sequence[UnitView]) -> dict[str, pb.HitProof]:
     """Returns the last proof of each running engine, and the pending one of each that has started."""

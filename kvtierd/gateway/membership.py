@@ -11,7 +11,7 @@ from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.foreign import describe_exception
 from kvtierd.base.http import fetch_text
 from kvtierd.base.problems import Problem, ProblemKind
-from kvtierd.base.tasks import spawn, suppress_and_log, survive_errors
+from kvtierd.base.tasks import spawn, suppress_and_log, survive_errors, wait_for_event
 from kvtierd.base.wording import join_names
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.control.v1 import control_pb2 as pb
@@ -210,9 +210,7 @@ class GatewayMembership:
             recipient.asked_seconds = asked_seconds
             if not answer.problem:
                 recipient.answered_seconds = monotonic_seconds()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._seconds_to_next_report(answer)):
-                    await recipient.wake.wait()
+            await wait_for_event(recipient.wake, self._seconds_to_next_report(answer))
         await self._send_report(name, WorkerReport())  # nobody would keep its list up to date
         del self._recipients[name]
 
@@ -432,10 +430,7 @@ class GatewayMembership:
         counts: tuple[EngineCount, ...] = ()
         # Without a gateway here, the other nodes' engines are known only by number.
         if local.name not in answers:
-            for answer in answers.values():
-                if answer.counts:
-                    counts = answer.counts
-                    break
+            counts = next((answer.counts for answer in answers.values() if answer.counts), ())
         workers = [worker_message(local.name, entry, answers) for entry in self._entries.values()]
         for name, report in sorted(local.reports.items()):
             if name != local.name:

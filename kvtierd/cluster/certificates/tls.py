@@ -106,7 +106,6 @@ class PeerTls:
 
         Args:
             peer: Its name.
-            port: By default ``[cluster] port``.
             options: Further channel arguments.
 
         Raises:

@@ -39,7 +39,7 @@ from kvtierd.cluster.election.messages import (
     Send,
 )
 from kvtierd.cluster.election.view import ElectionRole
-from kvtierd.cluster.leadership import ClusterView, LeadershipState, NodeRole
+from kvtierd.cluster.leadership import ClusterView, LeadershipState, NodeRole, not_master_error
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.settings import ClusterSettings
@@ -204,10 +204,7 @@ class LeaseCoordinator:
             ClusterError: ``cluster.not-master``, ``cluster.no-such-node``, ``cluster.unreachable``; nothing was given up.
         """
         if self.leadership.role != NodeRole.MASTER:
-            raise ClusterError(
-                f"{self._config.node} is not the master, so it has nothing to hand over",
-                code="cluster.not-master",
-            )
+            raise not_master_error(self._config.node)
         await check_successor(self._network, self._config.others, to, self._config.promise_seconds)
         resign = _ResignRequest(to, asyncio.get_running_loop().create_future())
         self._enqueue(resign)

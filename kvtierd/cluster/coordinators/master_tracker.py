@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable
 
+from kvtierd.base.tasks import wait_for_event
 from kvtierd.cluster.election.epoch_store import SeenEpochStore
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.leader_cache import LeaderCache
@@ -52,9 +52,7 @@ class MasterTracker:
                 self.problem = error.one_line()
             if (self.view, self.problem) != before:
                 changed()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(RETRY_SECONDS if self.problem else None):
-                    await self._wake.wait()
+            await wait_for_event(self._wake, RETRY_SECONDS if self.problem else None)
 
     async def _accept_newest_view(self) -> None:
         """Adopts the newest cached view, persisting a higher epoch first; records a refusal if the fence rejects it."""

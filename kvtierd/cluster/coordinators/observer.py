@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from kvtierd.cluster.coordinators.master_tracker import MasterTracker
-from kvtierd.cluster.leadership import LeadershipState, NodeRole
+from kvtierd.cluster.leadership import LeadershipState, NodeRole, not_master_error
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
 
@@ -58,10 +58,7 @@ class ObserverCoordinator:
 
     async def hand_over(self, to: str) -> None:
         """Raises ``cluster.not-master``."""
-        raise ClusterError(
-            f"{self._network.node} is not the master, so it has nothing to hand over",
-            code="cluster.not-master",
-        )
+        raise not_master_error(self._network.node)
 
     async def promote(self) -> None:
         """Raises ``cluster.elects``."""

@@ -8,16 +8,15 @@ higher epoch follows it at once. A starting master first asks its peers whether 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable
 
 import structlog
 
 from kvtierd.base.backoff import backoff_seconds
 from kvtierd.base.clock import boottime_seconds, unix_seconds
-from kvtierd.base.tasks import Job, spawn, write_in_thread
+from kvtierd.base.tasks import Job, spawn, wait_for_event, write_in_thread
 from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
-from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState, NodeRole
+from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState, NodeRole, not_master_error
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError, KvtierError
 
@@ -123,9 +122,7 @@ class StaticCoordinator:
                 self._wake.clear()
                 await self._reconcile()
                 self._notify_if_changed()
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(RETRY_SECONDS if self._problem else None):
-                        await self._wake.wait()
+                await wait_for_event(self._wake, RETRY_SECONDS if self._problem else None)
         finally:
             for task in (self._announce_task, self._conflict_job):
                 if task is not None:
@@ -147,10 +144,7 @@ class StaticCoordinator:
         async with self._lock:
             record = self._record
             if record is None or not self._serving:
-                raise ClusterError(
-                    f"{self._node} is not the master, so it has nothing to hand over",
-                    code="cluster.not-master",
-                )
+                raise not_master_error(self._node)
             if to not in self._network.links:
                 raise ClusterError(
                     f"{to} cannot become the master",

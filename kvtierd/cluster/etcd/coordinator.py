@@ -25,12 +25,12 @@ import structlog
 
 from kvtierd.base.backoff import backoff_seconds
 from kvtierd.base.clock import boottime_seconds, kernel_boot_id
-from kvtierd.base.tasks import spawn, suppress_and_log, survive_errors_endless
+from kvtierd.base.tasks import spawn, suppress_and_log, survive_errors_endless, wait_for_event
 from kvtierd.cluster.etcd.client import EtcdClient, EtcdError
 from kvtierd.cluster.etcd.config import EtcdConfig
 from kvtierd.cluster.etcd.keys import EtcdKeys, EtcdSnapshot, LeaderKeyHolder
 from kvtierd.cluster.etcd.terms import Term, TermOperations, TermOverError
-from kvtierd.cluster.leadership import LeadershipState, NodeRole
+from kvtierd.cluster.leadership import LeadershipState, NodeRole, not_master_error
 from kvtierd.errors import ClusterError
 from kvtierd.settings import Settings
 from kvtierd.settings.cluster import EtcdTlsSettings
@@ -135,10 +135,7 @@ class EtcdCoordinator:
         try:
             while True:
                 pause_seconds = await self._renew_or_poll()
-                with contextlib.suppress(TimeoutError):
-                    # wait_for of Python 3.11 may lose a cancellation.
-                    async with asyncio.timeout(pause_seconds):
-                        await self._wake.wait()
+                await wait_for_event(self._wake, pause_seconds)
                 self._wake.clear()
         finally:
             watch.cancel()
@@ -170,10 +167,7 @@ class EtcdCoordinator:
             self._step_down_if_expired()
             term = self._term
             if term is None:
-                raise ClusterError(
-                    f"{self.config.node} is not the master, so it has nothing to hand over",
-                    code="cluster.not-master",
-                )
+                raise not_master_error(self.config.node)
             await self._release_term(term, to)
 
     async def promote(self) -> None:

@@ -36,7 +36,6 @@ class LeaderCache:
     """The newest view known to this node. All calls come from one asyncio loop.
 
     Args:
-        node: This node.
         peers: All nodes of the cluster; a view that names another one as the master is refused.
 
     Attributes:
@@ -48,13 +47,11 @@ class LeaderCache:
 
     def __init__(
         self,
-        node: str,
         peers: AbstractSet[str],
         refusals: RefusalCounter,
         *,
         now: Callable[[], float] = boottime_seconds,
     ) -> None:
-        self._node = node
         self._peers = peers
         self._refusals = refusals
         self._now = now

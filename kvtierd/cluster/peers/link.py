@@ -44,6 +44,15 @@ from kvtierd.errors import ClusterError
 MAX_ANSWERS = 16  # to one election message
 HEALTH_CHECK_SECONDS = 3600.0  # a call that fails later queues a new health check
 Reply = TypeVar("Reply")
+# The replies that can carry a ``KvtierError``.
+FailableReply = (
+    pb.TakeOverReply
+    | pb.PrepareReply
+    | pb.SwitchoverStepReply
+    | pb.ChangeHoldersReply
+    | pb.DrainPoolReply
+    | pb.PeerLogLine
+)
 
 _SHUTDOWN_TEXTS: dict[str, str] = {
     ShutdownNotice.HOST: "it was stopped on purpose, with its kvtierd",
@@ -512,14 +521,7 @@ _ERROR_PATTERNS: Sequence[tuple[str, str, str]] = (
 )
 
 
-def _error_from_reply(
-    reply: pb.TakeOverReply
-    | pb.PrepareReply
-    | pb.SwitchoverStepReply
-    | pb.ChangeHoldersReply
-    | pb.DrainPoolReply
-    | pb.PeerLogLine,
-) -> ClusterError:
+def _error_from_reply(reply: FailableReply) -> ClusterError:
     """Returns the peer's error, by default as ``cluster.refused``. Raises ``cluster.malformed`` for invalid text."""
     return ClusterError(
         validate_text("problem", reply.problem),

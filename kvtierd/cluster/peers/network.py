@@ -82,11 +82,9 @@ class PeerNetwork:
         # Other objects keep these two collections, so they are changed in place and never replaced.
         self.links = {peer.name: self._make_link(peer.name) for peer in settings.peers if peer.name != node}
         self._may_be_master = {peer.name for peer in settings.nodes}
-        self.leader_cache = LeaderCache(node, self._may_be_master, self.refusals, now=now)
+        self.leader_cache = LeaderCache(self._may_be_master, self.refusals, now=now)
         self.handlers = dataclasses.replace(handlers or RpcHandlers(), facts=self.facts)
-        self.stream = ViewStream(
-            node, self.links, self.leader_cache, first=voters, hint=lambda: self.hint, now=now
-        )
+        self.stream = ViewStream(self.links, self.leader_cache, first=voters, hint=lambda: self.hint, now=now)
         self.hint = ""
         self.heartbeat = HeartbeatSender(
             settings.name,

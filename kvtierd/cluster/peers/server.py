@@ -27,7 +27,7 @@ from kvtierd.cluster.peers.events import events_to_wire
 from kvtierd.cluster.peers.facts import NodeFacts, PoolDrain
 from kvtierd.cluster.peers.handshakes import HandshakeMonitor
 from kvtierd.cluster.peers.leader_cache import LeaderCache
-from kvtierd.cluster.peers.link import PeerLink
+from kvtierd.cluster.peers.link import FailableReply, PeerLink
 from kvtierd.cluster.peers.logs import MAX_LINES, MAX_LOG_STREAMS, ReadLogs, line_to_wire
 from kvtierd.cluster.peers.refusals import RefusalCounter
 from kvtierd.cluster.peers.wire import (
@@ -59,15 +59,7 @@ BURST_CALLS = 200.0
 UNREAD_SECONDS = 2.0  # a call of which no message has come by then: too large, or cut off
 
 Context = grpc.aio.ServicerContext[Any, Any]
-_Reply = TypeVar(
-    "_Reply",
-    pb.TakeOverReply,
-    pb.PrepareReply,
-    pb.SwitchoverStepReply,
-    pb.ChangeHoldersReply,
-    pb.DrainPoolReply,
-    pb.PeerLogLine,
-)
+_Reply = TypeVar("_Reply", bound=FailableReply)
 _log = structlog.get_logger(__name__)
 
 

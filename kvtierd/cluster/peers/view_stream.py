@@ -7,13 +7,13 @@ voters, then the rest, each with its own back-off.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import random
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 
 from kvtierd.base.backoff import backoff_seconds
 from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.tasks import wait_for_event
 from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import OfferedView, PeerLink
 from kvtierd.cluster.peers.wire import SILENCE_SECONDS
@@ -40,7 +40,6 @@ class ViewStream:
 
     def __init__(
         self,
-        node: str,
         links: Mapping[str, PeerLink],
         leader_cache: LeaderCache,
         *,
@@ -49,7 +48,6 @@ class ViewStream:
         now: Callable[[], float] = boottime_seconds,
         silence_seconds: float = SILENCE_SECONDS,
     ) -> None:
-        self._node = node
         self._links = links
         self._leader_cache = leader_cache
         # These stay in ``links`` when a reload changes it, because the voters change only with a restart.
@@ -187,9 +185,7 @@ class ViewStream:
 
     async def _sleep_until_woken(self, seconds: float) -> None:
         """Waits for a wake-up, for at most ``seconds``, then ends the back-off of a newly known master."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self._wake.wait()
+        await wait_for_event(self._wake, seconds)
         self._wake.clear()
         master = self._likely_master()
         if master != self._last_master:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
+import importlib.resources
 import ipaddress
 from collections.abc import Callable
 from typing import Final, NamedTuple, Self
@@ -13,7 +16,6 @@ from kvtierd.base.tasks import survive_errors
 from kvtierd.daemon.export.families import encode, metric_families
 from kvtierd.daemon.export.http_server import HttpServer
 from kvtierd.daemon.export.metric_table import ExporterState
-from kvtierd.daemon.export.page import load_page
 from kvtierd.daemon.export.status import ChartSamples, ClusterOverview, status_json
 from kvtierd.daemon.export.tls import ServerFiles, ServerTls
 from kvtierd.errors import KvtierError
@@ -70,6 +72,42 @@ class ListenAddress(NamedTuple):
                 code="exporter.plain",
             )
         return cls(str(address), int(port))
+
+
+class StatusPage(NamedTuple):
+    """One HTML document with its style and script, and the ``Content-Security-Policy`` that allows nothing else.
+
+    Everything the script shows goes in as text (``textContent``), never as HTML: reasons and events contain engine output.
+    """
+
+    body: bytes
+    policy: str
+
+
+def load_page() -> StatusPage:
+    """Builds the status page and its security policy from the package's files. The exporter calls it once."""
+    files = importlib.resources.files("kvtierd.daemon.export") / "status_page"
+    style = (files / "status.css").read_text(encoding="utf-8")
+    script = (files / "status.js").read_text(encoding="utf-8")
+    html = (files / "status.html").read_text(encoding="utf-8")
+    policy = "; ".join(
+        (
+            "default-src 'none'",
+            f"script-src {_csp_hash(script)}",
+            f"style-src {_csp_hash(style)}",
+            "connect-src 'self'",
+            "img-src data:",
+            "base-uri 'none'",
+            "form-action 'none'",
+            "frame-ancestors 'none'",
+        )
+    )
+    return StatusPage(html.replace("%STYLE%", style).replace("%SCRIPT%", script).encode(), policy)
+
+
+def _csp_hash(text: str) -> str:
+    """Returns the quoted SHA-256 source by which a Content-Security-Policy allows this inline text."""
+    return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"
 
 
 class Exporter:

@@ -20,6 +20,7 @@ from kvtierd.pool.failover.mastership import Mastership
 from kvtierd.pool.failover.switchover import Switchover, SwitchoverSteps
 from kvtierd.pool.joining import JoinWait
 from kvtierd.pool.link import PoolLink
+from kvtierd.settings.cluster import PeerSettings
 
 POLL_SECONDS = 0.01
 MIN_WAIT_SECONDS = 1.0  # for the new master, even if the handover has used up the time
@@ -73,9 +74,7 @@ class ClusterVerbs:
             reply.problems.append(problem.text)
         local_facts = network.facts()
         for peer in network.settings.peers:
-            reply.peers.append(
-                self._peer_message(peer.name, peer.address, voter=peer.voter, witness=peer.witness)
-            )
+            reply.peers.append(self._peer_message(peer))
             shown = reply.peers[-1]
             if shown.this_node:
                 continue
@@ -98,12 +97,12 @@ class ClusterVerbs:
             reply.problems.append("this node has no plan, so it cannot become the master")
         return reply
 
-    def _peer_message(self, name: str, address: str, *, voter: bool, witness: bool) -> pb.Peer:
+    def _peer_message(self, peer: PeerSettings) -> pb.Peer:
         """Returns a node's entry with its last reported facts and, for another node, the state of the link."""
         network = self._node.membership.network
-        shown = pb.Peer(
-            name=name, address=address, voter=voter, witness=witness, this_node=name == network.node
-        )
+        name = peer.name
+        shown = pb.Peer(name=name, address=peer.address, voter=peer.voter, witness=peer.witness)
+        shown.this_node = name == network.node
         facts = network.facts() if shown.this_node else network.links[name].facts
         if facts is not None:
             shown.role = facts.role

@@ -104,7 +104,7 @@ class ClusterStatusVerbs:
             pool_bytes=sum(size_bytes for unit, size_bytes in providers.items() if unit in running),
             planned_pool_bytes=sum(providers.values()),
             tiers=[_tier_counts(tier) for tier in state.tiers],
-            notes=_bound_notes(self._status.change_notes()),
+            notes=_bound_notes(self._status.table.change_notes()),
             stopped=self._node.is_stopped,
             engines=self._running_engines()[:MAX_ENGINES],
             emulated=state.plan is not None and state.plan.emulated,

@@ -23,7 +23,7 @@ class FakeNetwork:
         self.links = {name: None for name in names if name != node}
         self.leadership = LeadershipState("unknown")
         self.refusals = RefusalCounter()
-        self.leader_cache = LeaderCache(node, set(names), self.refusals)
+        self.leader_cache = LeaderCache(set(names), self.refusals)
         self.handlers = RpcHandlers(lambda: None)
         self.hint = ""
         self.sent = []

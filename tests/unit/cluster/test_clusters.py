@@ -107,8 +107,8 @@ async def test_without_a_majority_there_is_no_master_and_status_says_who_is_miss
         await lab["b"].stop()
         await lab["c"].stop()
         await lab.until(lambda: not lab.masters(), seconds=LEASE_SECONDS + 1.0)
-        peers = lab["a"].coordinator.peers
-        await lab.until(lambda: all("nothing listens there" in p.problem for p in peers()))
+        contact = lab["a"].network.contact
+        await lab.until(lambda: all("nothing listens there" in contact(name).problem for name in "bc"))
         await lab["b"].start()
         master = await lab.master()
         assert master.name in "ab"
@@ -126,7 +126,7 @@ async def test_a_voter_with_another_list_of_voters_does_not_count_and_that_is_sa
         told = [(line["peer"], line["cause"]) for line in logs if line["event"] == "refused"]
         assert ("c", "digest-differs") in told
         assert len(told) == len(set(told))
-        assert "not the same" in lab["c"].leadership.why
+        assert "no answer that helps from b" in lab["c"].leadership.why
         assert not lab.masters()  # a new cluster waits for all of its voters
     finally:
         await lab.stop()

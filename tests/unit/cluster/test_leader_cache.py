@@ -23,7 +23,7 @@ def refusals():
 
 @pytest.fixture
 def leader_cache(now, refusals):
-    return LeaderCache("a", {"a", "b", "c"}, refusals, now=lambda: now[0])
+    return LeaderCache({"a", "b", "c"}, refusals, now=lambda: now[0])
 
 
 def view(epoch, master, **more):

@@ -63,9 +63,9 @@ class Scene:
     def __init__(self, *names, **more):
         self.links = {name: FakeLink(name) for name in names}
         self.refusals = RefusalCounter()
-        self.leader_cache = LeaderCache("me", {"me", *names}, self.refusals)
+        self.leader_cache = LeaderCache({"me", *names}, self.refusals)
         self.hint = ""
-        self.stream = ViewStream("me", self.links, self.leader_cache, hint=lambda: self.hint, **more)
+        self.stream = ViewStream(self.links, self.leader_cache, hint=lambda: self.hint, **more)
 
     def __getitem__(self, name):
         return self.links[name]
@@ -223,7 +223,7 @@ async def test_with_nobody_up_it_neither_ends_nor_spins():
     async with running("b", "c") as scene:
         scene["b"].up = scene["c"].up = False
         await asyncio.sleep(0.5)
-        assert 4 <= scene.stream.opened <= 100
+        assert 4 <= sum(link.opened for link in scene.links.values()) <= 100
         scene["c"].up = True
         scene["c"].say(ClusterView(1, "c"))
         await scene.until(lambda: scene.leader_cache.newest is not None)

@@ -1,6 +1,7 @@
 """The verbs of the cluster's status over a node without processes."""
 
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.component_table import ComponentTable
 from kvtierd.daemon.report import NodeState
 from kvtierd.daemon.status import StatusCollector
 from kvtierd.daemon.verbs import cluster_status
@@ -20,7 +21,7 @@ def verbs_of(node, problems=(), engines=(), keys=(), history=None):
         StatusCollector,
         node=node,
         keys=mock_of(IdentityController, local_keys=keys),
-        change_notes=list,
+        table=mock_of(ComponentTable, change_notes=list),
         traffic=mock_of(TrafficMonitor, gateway_figures=lambda: None, engine_figures=lambda: None),
         read=lambda: mock_of(
             NodeState, plan=node.plan, views=node.supervisor.views(), problems=problems, tiers=tiers

@@ -10,8 +10,7 @@ from structlog.testing import capture_logs
 
 from kvtierd.base.http import HttpError, TlsFiles, http_request
 from kvtierd.daemon.export import http_server
-from kvtierd.daemon.export.exporter import Exporter, ExporterError, ListenAddress
-from kvtierd.daemon.export.page import load_page
+from kvtierd.daemon.export.exporter import Exporter, ExporterError, ListenAddress, load_page
 from kvtierd.daemon.export.tls import ServerFiles
 from tests.support.full_snapshot import full, snapshot
 from tests.support.waiting import PATIENCE_SECONDS, until
