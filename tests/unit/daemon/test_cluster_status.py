@@ -90,7 +90,9 @@ async def test_hundreds_of_silent_peers_neither_delay_the_answer_nor_hide_the_on
     links["alive"] = mock_of(
         PeerLink,
         problem="",
-        hello=mock.AsyncMock(return_value=mock_of(HeartbeatReply, summary="its summary")),
+        hello=mock.AsyncMock(
+            return_value=mock_of(HeartbeatReply, facts=heartbeat.NodeFacts("alive"), summary="its summary")
+        ),
     )
     sender = heartbeat.HeartbeatSender(
         "lab", links, mock_of(LeaderCache, newest=None), lambda: heartbeat.NodeFacts("a")
