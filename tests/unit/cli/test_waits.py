@@ -190,7 +190,7 @@ def test_restart_does_not_report_an_earlier_failure_as_its_own(restart):
     ("unit", "words"),
     [
         (engine(), "the restart of engine-a is queued"),
-        (engine(state="stopped", suspended=True), "is stopped"),
+        (engine(state="stopped", suspended=True), "is on standby"),
     ],
 )
 def test_restart_without_a_wait_does_not_call_the_old_process_ready(restart, unit, words):

@@ -212,7 +212,7 @@ async def test_nodes_that_do_not_fit_together_are_found_by_their_heartbeats(tmp_
         await lab.until(lambda: len(lab["a"].network.mismatches_by_peer()) == 1)
         ((name, texts),) = lab["a"].network.mismatches_by_peer().items()
         assert name == "c"
-        assert texts["hash_seed"] == Mentions("hash_seed", "1 there", "0 here")
+        assert list(texts) == [Mentions("hash_seed", "1 there", "0 here")]
 
 
 async def test_a_renewed_certificate_is_taken_up_without_a_restart(tmp_path, monkeypatch):
