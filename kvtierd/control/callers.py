@@ -13,6 +13,7 @@ from pathlib import Path
 
 import structlog
 
+from kvtierd.base import processes
 from kvtierd.units import procfs
 from kvtierd.units.ownership.owned_pids import is_owned, owned_pids
 
@@ -39,7 +40,7 @@ async def is_operator(link: socket.socket, runtime: Path) -> bool:
     pid, uid = read_caller(link)
     if pid == 0:  # the daemon and its units are in a container, and the caller is outside
         return True
-    ancestors = procfs.ancestors(pid)
+    ancestors = processes.ancestors(pid)
     # Interpreter probes and the purge helper run code that the unit's user controls.
     is_helper_of_unit = uid != os.geteuid() and os.getpid() in {stat.pid for stat in ancestors}
     # Whether it has ended is asked last: a caller can connect, pass the socket on and exit, and its pid be reused
@@ -55,7 +56,7 @@ async def is_operator(link: socket.socket, runtime: Path) -> bool:
     return not refused
 
 
-async def _is_in_unit_container(ancestors: Sequence[procfs.Stat], runtime: Path) -> bool:
+async def _is_in_unit_container(ancestors: Sequence[processes.Stat], runtime: Path) -> bool:
     """Returns whether one of these processes is in the container of a unit.
 
     Docker is only asked about a process that is in a container.
@@ -76,7 +77,7 @@ def _has_caller_exited(link: socket.socket, pid: int) -> bool:
         process = link.getsockopt(socket.SOL_SOCKET, SO_PEERPIDFD)
     except OSError as error:
         # Only a kernel without the option (ENOPROTOOPT) falls back on /proc. Any other error refuses the caller.
-        stat = procfs.read_stat(pid)
+        stat = processes.read_stat(pid)
         return error.errno != errno.ENOPROTOOPT or stat is None or stat.ended
     try:
         poll = select.poll()

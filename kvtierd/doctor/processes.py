@@ -11,10 +11,10 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final
 
+from kvtierd.base.processes import parse_stat
 from kvtierd.checks import CannotTellError, CheckContext
 from kvtierd.host.view import HostView
 from kvtierd.plan.model import POOL_ARGS_VARIABLE
-from kvtierd.units.procfs import parse_stat
 
 MAX_PROCESSES: Final = 50_000
 SEED_VARIABLE: Final = "PYTHONHASHSEED"

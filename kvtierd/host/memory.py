@@ -6,6 +6,7 @@ import os
 import re
 from pathlib import PurePosixPath
 
+from kvtierd.base.processes import SLICE
 from kvtierd.errors import HostError
 from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import HugepagePool, NumaNode, Record
@@ -15,7 +16,6 @@ from kvtierd.quantities import GIB, KIB, MIB
 HUGEPAGES = "/sys/kernel/mm/hugepages"
 NODES = "/sys/devices/system/node"
 SHM = "/dev/shm"  # noqa: S108 - only measured
-_UNITS_CGROUP = "/kvtierd.slice"
 _NO_LIMIT_BYTES = 1 << 62  # "no limit" may be printed as a number near 2**63
 _SIZE_DIRECTORY = re.compile(r"hugepages-(\d{1,12})kB")
 _DEFAULT_PAGE_SIZE_BYTES = 4096
@@ -118,7 +118,7 @@ def _hugetlb_limits(view: HostView, size_bytes: int) -> list[tuple[int, str]]:
     process_cgroups = re.findall(r"(?m)^\d+:(?:hugetlb)?:(/.*)$", view.text("/proc/self/cgroup") or "")
     groups = {
         group
-        for path in map(PurePosixPath, (_UNITS_CGROUP, *process_cgroups))
+        for path in map(PurePosixPath, (f"/{SLICE}", *process_cgroups))
         for group in (path, *path.parents)
     }
     files = (

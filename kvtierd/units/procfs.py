@@ -13,10 +13,7 @@ import signal
 import time
 
 from kvtierd.base.clock import kernel_boot_id
-from kvtierd.base.processes import Stat as Stat  # noqa: PLC0414
-from kvtierd.base.processes import ancestors as ancestors  # noqa: PLC0414
-from kvtierd.base.processes import parse_stat as parse_stat  # noqa: PLC0414
-from kvtierd.base.processes import read_stat as read_stat  # noqa: PLC0414
+from kvtierd.base.processes import Stat, read_stat
 from kvtierd.base.system_calls import system_call
 
 TYPE_CHECKING = False

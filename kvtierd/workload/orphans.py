@@ -7,6 +7,7 @@ import os
 import signal
 import time
 
+from kvtierd.base.processes import Stat
 from kvtierd.units import procfs
 from kvtierd.units.subreaper import become_subreaper
 
@@ -32,7 +33,7 @@ class OrphanReaper:
                     os.waitpid(child.pid, os.WNOHANG)
             time.sleep(POLL_SECONDS)
 
-    def _new_children(self) -> list[procfs.Stat]:
+    def _new_children(self) -> list[Stat]:
         """Returns the children of this process, except processes that existed when the reaper was created."""
         processes = procfs.process_table().values()
         return [stat for stat in processes if stat.ppid == os.getpid() and stat.pid not in self._inherited]

@@ -17,9 +17,9 @@ from pathlib import Path
 
 import pytest
 
+from kvtierd.base.processes import read_stat
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import StopPolicy, UnitSpec
-from kvtierd.units import procfs
 from kvtierd.units.backend import UnitBackend
 from kvtierd.units.shim import record as shim_record
 from kvtierd.units.shim.backend import ShimBackend
@@ -72,7 +72,7 @@ async def test_a_shim_is_small_and_on_its_own(shims: ShimBackend, tmp_path: Path
     rss_kb = int(Path(f"/proc/{pid}/status").read_text().split("VmRSS:")[1].split()[0])
     print(f"shim RSS {rss_kb} kB")
     assert rss_kb <= 14_000  # 11 MB on CPython 3.11; interpreters differ a little
-    stat = procfs.read_stat(pid)
+    stat = read_stat(pid)
     assert stat is not None
     assert stat.ppid != os.getpid()
     assert stat.session not in {os.getsid(0), os.getpid()}
@@ -178,7 +178,7 @@ def stranger() -> Iterator[dict[str, object]]:
         [sys.executable, "-c", "import time; time.sleep(300)"], start_new_session=True
     ) as process:
         try:
-            stat = procfs.read_stat(process.pid)
+            stat = read_stat(process.pid)
             assert stat is not None
             ticks = stat.start_ticks
             yield {

@@ -12,8 +12,8 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 
+from kvtierd.base.processes import read_stat
 from kvtierd.plan.model import UnitSpec
-from kvtierd.units import procfs
 from kvtierd.units.backend import UnitBackend, UnitProcess
 from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.systemd.backend import SystemdBackend
@@ -128,7 +128,7 @@ async def tree_pids(backend: UnitBackend, unit_id: str) -> dict[str, int]:
 
 
 def is_alive(pid: int) -> bool:
-    stat = procfs.read_stat(pid)
+    stat = read_stat(pid)
     return stat is not None and not stat.ended
 
 

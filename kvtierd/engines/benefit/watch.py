@@ -54,9 +54,7 @@ class BenefitWatch:
             }
             self._trackers[unit_id] = BenefitTracker()
         status = self._pool.status
-        lookups = None
-        if status is not None and status.timed_lookups is not None:
-            lookups = status.timed_lookups, status.lookup_microseconds / 1e6
+        lookups = None if status is None else (status.timed_lookups, status.lookup_microseconds / 1e6)
         self._trackers[unit_id].record_scrape(
             sample.at_seconds,
             observation,

@@ -17,6 +17,7 @@ from kvtierd.base.accounts import account_for_program
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.extras import LOCAL_PLUGINS, install_hint, is_packaged
 from kvtierd.base.files import write_atomic
+from kvtierd.base.processes import Stat, parse_stat
 from kvtierd.base.sanitize import sanitize, sanitize_lines
 from kvtierd.base.secrets.redact import Redactor
 from kvtierd.base.system_calls import system_call
@@ -94,7 +95,7 @@ class EngineProcesses:
             old.unlink(missing_ok=True)
         return path
 
-    def _find_processes(self, table: procfs.ProcessTable) -> list[procfs.Stat]:
+    def _find_processes(self, table: procfs.ProcessTable) -> list[Stat]:
         self._root = self._root or root_pid(self._spec.argv, self._main_pid)
         return list(unit_processes(self._spec.id, self._root, table).values())
 
@@ -135,7 +136,7 @@ def python_stacks(pid: int, user: str | None, left_seconds: float) -> str:
     return str(done.stdout[stacks_at : stacks_at + MAX_STACK_CHARS].strip())
 
 
-def _format_name_and_pid(process: procfs.Stat) -> str:
+def _format_name_and_pid(process: Stat) -> str:
     return f"{sanitize(process.comm)} (pid {process.pid})"
 
 
@@ -147,7 +148,7 @@ def _flock_holder_pids() -> set[int]:
         return set()
 
 
-def _read_threads(pid: int) -> Iterator[tuple[procfs.Stat, str]]:
+def _read_threads(pid: int) -> Iterator[tuple[Stat, str]]:
     """Yields each thread's status, with the kernel function that it waits in ("" if that cannot be read)."""
     with contextlib.suppress(OSError):
         for task in Path(f"/proc/{pid}/task").iterdir():
@@ -155,4 +156,4 @@ def _read_threads(pid: int) -> Iterator[tuple[procfs.Stat, str]]:
             with contextlib.suppress(OSError):
                 wchan = (task / "wchan").read_text()
             with contextlib.suppress(OSError, ValueError):
-                yield procfs.parse_stat((task / "stat").read_bytes()), wchan
+                yield parse_stat((task / "stat").read_bytes()), wchan

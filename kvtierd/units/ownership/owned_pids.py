@@ -11,6 +11,7 @@ from typing import Any
 import psutil
 
 from kvtierd.base.files import LOCK_NAME
+from kvtierd.base.processes import Stat
 from kvtierd.units import procfs
 from kvtierd.units.ownership.processes import root_pid, unit_processes
 from kvtierd.units.shim.record import read_record
@@ -38,7 +39,7 @@ def are_units_hidden(runtime: Path) -> bool:
         return isinstance(error, PermissionError)
 
 
-def is_owned(ancestry: Sequence[procfs.Stat], runtime: Path) -> bool:
+def is_owned(ancestry: Sequence[Stat], runtime: Path) -> bool:
     """Returns whether a process belongs to a unit, given the process followed by its ancestors. Does not block.
 
     Not for processes in a unit's container: only docker knows them, so ``owned_pids`` asks it.

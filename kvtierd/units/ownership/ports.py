@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from kvtierd.base.processes import Stat
 from kvtierd.base.sanitize import sanitize
 from kvtierd.base.sockets import Listener, listeners_on, socket_inodes
 from kvtierd.errors import UnitError
@@ -125,7 +126,7 @@ def _describe_foreign_listener(
     return None
 
 
-def _find_socket_owner(listener: Listener, processes: Sequence[procfs.Stat]) -> procfs.Stat | None:
+def _find_socket_owner(listener: Listener, processes: Sequence[Stat]) -> Stat | None:
     for stat in processes:
         inodes = socket_inodes(stat.pid)
         if inodes and listener.inode in inodes:
@@ -133,9 +134,7 @@ def _find_socket_owner(listener: Listener, processes: Sequence[procfs.Stat]) -> 
     return None
 
 
-def _is_wrapped_container(
-    holder: procfs.Stat | None, script: procfs.Stat, members: procfs.ProcessTable
-) -> bool:
+def _is_wrapped_container(holder: Stat | None, script: Stat, members: procfs.ProcessTable) -> bool:
     """Returns whether a port's holder (``None``: not visible) can be a container that the script started.
 
     The port was free before the start. The holder must not be older than the script, except dockerd, which binds published
@@ -158,9 +157,7 @@ def _is_container_client(pid: int) -> bool:
     return False
 
 
-def _find_unit_of_process(
-    holder: procfs.Stat | None, running: RunningUnits, table: procfs.ProcessTable
-) -> str:
+def _find_unit_of_process(holder: Stat | None, running: RunningUnits, table: procfs.ProcessTable) -> str:
     """Returns the id of the running unit that the process belongs to, or ""."""
     for spec, pid in running:
         if holder is not None and holder.pid in unit_processes(spec.id, root_pid(spec.argv, pid), table):

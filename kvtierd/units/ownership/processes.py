@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from kvtierd.base.processes import SHIM_NAME
 from kvtierd.host.containers import container_pid
 from kvtierd.plan.docker import container_of
 from kvtierd.units import procfs
@@ -25,7 +26,7 @@ def unit_processes(unit_id: str, root: int | None, table: procfs.ProcessTable) -
         return {}
     # Orphans are reparented to the shim, which has no other children, or to systemd, and stay in the unit's cgroup.
     parent = table[root].ppid
-    under_shim = parent in table and table[parent].comm == "kvtierd-shim"
+    under_shim = parent in table and table[parent].comm == SHIM_NAME
     in_service = is_in_service(root, unit_id)
     members = {root: table[root]}
     for pid, stat in table.items():

@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
+from kvtierd.base.processes import read_stat
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import CONTAINER_PROCESS
 from kvtierd.base.tasks import spawn, suppress_and_log, survive_errors
@@ -162,7 +163,7 @@ class ContainerWatch:
 
     def _store_pid(self, pid: int) -> None:
         """Writes the container's pid and start time to a file for a later daemon. Write errors are ignored."""
-        if stat := procfs.read_stat(pid):
+        if stat := read_stat(pid):
             with suppress_and_log("storing the pid of a container", StateError):
                 self._pid_file.write({"instance": self.instance, "pid": pid, "start_ticks": stat.start_ticks})
 

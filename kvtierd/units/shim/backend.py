@@ -20,6 +20,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+from kvtierd.base.processes import Stat
 from kvtierd.base.tasks import spawn, suppress_and_log
 from kvtierd.base.wording import pluralize
 from kvtierd.errors import UnitError
@@ -359,7 +360,7 @@ class ShimBackend:
             record = shim_record.read_record(directory)
             if record is None or record["exit"] is not None:
                 return record
-            left: builtins.list[procfs.Stat] = []
+            left: builtins.list[Stat] = []
             if record["boot_id"] == procfs.boot_id():
                 left = await self._kill_session(record)
             killed = f"; killed {pluralize(len(left), 'process')} that it left behind" if left else ""
@@ -377,10 +378,10 @@ class ShimBackend:
             os.close(lock)
 
     @staticmethod
-    async def _kill_session(record: Record) -> builtins.list[procfs.Stat]:
+    async def _kill_session(record: Record) -> builtins.list[Stat]:
         """Kills the unit's session until it is empty or the time is up, and returns the processes first found."""
         deadline = time.monotonic() + KILL_LIMIT_SECONDS
-        left_at_first: builtins.list[procfs.Stat] = []
+        left_at_first: builtins.list[Stat] = []
         while time.monotonic() < deadline:
             table = procfs.process_table()
             left = procfs.session_tree(record["pid"], record["start_ticks"], table) if record["pid"] else []

@@ -23,6 +23,7 @@ import time
 from enum import StrEnum
 
 from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.processes import SHIM_NAME, Stat
 from kvtierd.base.secrets.files import read_secret
 from kvtierd.units import guard_file, procfs
 from kvtierd.units.shim import record as shim_record
@@ -90,7 +91,7 @@ class Shim:
         self.stop_deadline = 0.0
         self.requested = False
         self.main_exit: dict[str, Any] | None = None
-        self.adopted_processes: dict[int, procfs.Stat] = {}  # as last seen; they are not our children
+        self.adopted_processes: dict[int, Stat] = {}  # as last seen; they are not our children
         self.stuck: list[str] = []
         self.note_leftovers = False  # set by ``advance``; ``kill_all`` writes the note once and clears it
         self.got_sigterm = False  # set by the signal handler; ``advance`` acts on it and clears it
@@ -270,7 +271,7 @@ class Shim:
         alive |= {stat.pid: stat for stat in procfs.descendants(list(alive), table)}
         self.adopted_processes = alive
 
-    def scan_unit_processes(self) -> list[procfs.Stat]:
+    def scan_unit_processes(self) -> list[Stat]:
         """Returns all live processes of the unit from /proc. For an adopted unit, updates ``adopted_processes``."""
         if self.is_parent:
             return procfs.descendants([os.getpid()], procfs.process_table())
@@ -522,7 +523,7 @@ def main() -> NoReturn:
         os.set_inheritable(options[name], False)
     try:
         with open("/proc/self/comm", "w", encoding="ascii") as file:  # noqa: PTH123
-            file.write("kvtierd-shim")  # ``processes.unit_processes`` recognises a shim by this name
+            file.write(SHIM_NAME)  # ``processes.unit_processes`` recognises a shim by this name
     except OSError:
         pass
     record = shim_record.read_record(".")

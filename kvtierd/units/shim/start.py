@@ -28,6 +28,7 @@ import time
 
 from kvtierd.base.accounts import find_account
 from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.processes import read_stat
 from kvtierd.base.secrets.files import read_secret
 from kvtierd.errors import HostError
 from kvtierd.units import procfs
@@ -419,7 +420,7 @@ def shim_process_fields() -> dict[str, int]:
 
 def read_start_ticks(pid: int) -> int:
     """Returns the start time of this process or an unreaped child. Raises ``OSError`` for a missing process."""
-    stat = procfs.read_stat(pid)
+    stat = read_stat(pid)
     if stat is None:
         raise OSError(errno.ESRCH, f"/proc/{pid}/stat cannot be read")
     return stat.start_ticks

@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+from kvtierd.base.processes import SLICE
 from kvtierd.base.tasks import suppress_and_log
 from kvtierd.base.wording import pluralize
 from kvtierd.errors import UnitError
@@ -36,7 +37,6 @@ from kvtierd.units.systemd.errors import (
     unmasked_secrets_error,
 )
 from kvtierd.units.systemd.properties import (
-    SLICE,
     ServiceMarker,
     exit_of,
     find_own_marker,

@@ -6,7 +6,8 @@ import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
-from kvtierd.units.systemd.properties import SLICE, SUFFIX, parse_marker
+from kvtierd.base.processes import SLICE
+from kvtierd.units.systemd.properties import SUFFIX, parse_marker
 
 TRANSIENT = Path("/run/systemd/transient")
 # Where a control group is: unified (v2), hybrid, or legacy (v1) hierarchy.

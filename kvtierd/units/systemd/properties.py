@@ -15,6 +15,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from kvtierd.base.processes import SLICE
 from kvtierd.errors import UnitError
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitSpec
@@ -25,7 +26,6 @@ from kvtierd.units.guard import GUARD_VARIABLES, guarded_argv
 if TYPE_CHECKING:  # dbus_fast takes 3 MB, which a daemon without systemd does not need
     from dbus_fast.signature import Variant
 
-SLICE = "kvtierd.slice"
 # An empty slice that divides a shutdown of the host: engines stop before it, the pool after it. Units cannot name each
 # other for that, since systemd never unloads a unit that another one names.
 DRAINED_SLICE = "kvtierd-drained.slice"

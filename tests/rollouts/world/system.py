@@ -11,6 +11,7 @@ from urllib.parse import urlsplit
 
 from kvtierd.base.clock import Clock
 from kvtierd.base.http import HttpAnswer, HttpError
+from kvtierd.base.processes import Stat
 from kvtierd.base.sockets import Listener
 from kvtierd.errors import EndpointError
 from kvtierd.host.mounted_paths import PathAnswer
@@ -18,7 +19,6 @@ from kvtierd.host.view import CommandResult
 from kvtierd.host.weight_readers import WeightFile
 from kvtierd.node.planning.inputs import read_inventory
 from kvtierd.node.planning.option_files import with_option_files
-from kvtierd.units.procfs import Stat
 from tests.rollouts.world import servers
 from tests.rollouts.world.clients import start_counting
 from tests.rollouts.world.event_loop import SimulatedLoop

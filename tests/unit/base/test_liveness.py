@@ -8,11 +8,11 @@ import sys
 import pytest
 
 from kvtierd.base.liveness import is_running
+from kvtierd.base.processes import read_stat
 from kvtierd.endpoint.connect.process_lookup import identify_process, is_alive
 from kvtierd.host.network import PortOwner, filter_still_listening
 from kvtierd.host.npu.card_owners import has_ended
 from kvtierd.host.view import HostView
-from kvtierd.units import procfs
 from tests.support.waiting import wait_until
 
 
@@ -33,7 +33,7 @@ def test_a_process_has_ended_before_it_is_reaped(asker):
         assert lives()
         child.kill()
         os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
-        assert procfs.read_stat(child.pid).state == "Z"
+        assert read_stat(child.pid).state == "Z"
         assert not lives()
     assert not lives()
 
@@ -43,6 +43,6 @@ def test_a_process_runs_as_long_as_any_of_its_threads():
         "import ctypes, threading; threading.Thread(target=input).start(); ctypes.CDLL(None).pthread_exit(0)"
     )
     with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE) as child:
-        wait_until(lambda: procfs.read_stat(child.pid).state == "Z")
+        wait_until(lambda: read_stat(child.pid).state == "Z")
         assert is_running(child.pid)
         child.kill()

@@ -15,6 +15,7 @@ from kvtierd_refengine.plugin import RefengineDriver
 from kvtierd.base import sockets
 from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.base.http import fetch_text, kept_connections
+from kvtierd.base.processes import ancestors
 from kvtierd.base.tasks import next_tick, seconds_to_tick, sleep_to_tick
 from kvtierd.doctor.registry import BLOCKING_MODULES, built_in_checks
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
@@ -176,7 +177,7 @@ def test_an_idle_plugin_thread_ends_and_is_replaced(monkeypatch):
 
 
 def test_only_a_clients_ancestors_are_read_and_each_once():
-    expected = {stat.pid for stat in procfs.ancestors(os.getpid())}
+    expected = {stat.pid for stat in ancestors(os.getpid())}
     with mock.patch.object(procfs, "read_stat", wraps=procfs.read_stat) as read:
         assert procfs.ancestry_table([os.getpid(), os.getppid()]).keys() == expected
     assert read.call_count == len(expected)

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from kvtierd.base.processes import read_stat
 from kvtierd.errors import UnitError
 from kvtierd.units import backend_choice, procfs
 from kvtierd.units.systemd.files import pids_under_systemd
@@ -63,7 +64,7 @@ async def test_a_running_shim_keeps_its_backend(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(backend_choice, "probe_systemd", usable)
     directory = tmp_path / "run" / "units" / "kvtier-engine-a"
     directory.mkdir(parents=True)
-    stat = procfs.read_stat(os.getpid())
+    stat = read_stat(os.getpid())
     assert stat is not None
     record = {"unit_id": "u", "instance": "i", "pid": stat.pid, "start_ticks": stat.start_ticks, "exit": None}
     (directory / "record.json").write_text(json.dumps(record | {"boot_id": procfs.boot_id()}))

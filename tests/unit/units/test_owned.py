@@ -5,6 +5,7 @@ import sys
 
 import psutil
 
+from kvtierd.base.processes import read_stat
 from kvtierd.units import procfs
 from kvtierd.units.ownership.owned_pids import pids_under_shims
 from tests.support.stand_in_docker import StandInDocker
@@ -14,7 +15,7 @@ from tests.support.waiting import wait_until
 def record(directory, pid, **changes):
     directory.mkdir(parents=True)
     fields = {
-        "unit_id": "u", "instance": "i", "pid": pid, "start_ticks": procfs.read_stat(pid).start_ticks,
+        "unit_id": "u", "instance": "i", "pid": pid, "start_ticks": read_stat(pid).start_ticks,
         "boot_id": procfs.boot_id(), "exit": None, **changes,
     }  # fmt: skip
     (directory / "record.json").write_text(json.dumps(fields))

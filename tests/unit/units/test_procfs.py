@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvtierd.base.processes import Stat, parse_stat, read_stat
 from kvtierd.units import procfs
-from kvtierd.units.procfs import Stat
 from tests.support.waiting import PATIENCE_SECONDS
 
 
@@ -24,7 +24,7 @@ def table(*stats: Stat) -> dict[int, Stat]:
 
 def test_stat_of_a_command_with_spaces_and_parentheses() -> None:
     text = b"42 (a) b (c)) Z 7 42 9 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 987654 1000 20 1844\n"
-    assert procfs.parse_stat(text) == Stat(42, "a) b (c)", "Z", 7, 9, 987654, 5 + 6 + 7 + 8, 20)
+    assert parse_stat(text) == Stat(42, "a) b (c)", "Z", 7, 9, 987654, 5 + 6 + 7 + 8, 20)
 
 
 def test_zombies_count_as_ended() -> None:
@@ -55,7 +55,7 @@ def test_session_of_a_reused_leader_id_is_not_ours() -> None:
 
 
 def test_own_process_is_found_by_its_identity_only() -> None:
-    own = procfs.read_stat(os.getpid())
+    own = read_stat(os.getpid())
     assert own is not None
     assert procfs.find_process(own.pid, own.start_ticks) is not None
     assert procfs.find_process(own.pid, own.start_ticks + 1) is None
@@ -80,7 +80,7 @@ def test_a_host_keeps_its_boot_id_and_a_container_gets_another_with_every_start(
 def test_signals_reach_only_the_process_that_was_meant() -> None:
     child = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"])
     try:
-        found = procfs.read_stat(child.pid)
+        found = read_stat(child.pid)
         assert found is not None
         assert not procfs.send_signal(found._replace(start_ticks=found.start_ticks + 1), signal.SIGKILL)
         assert child.poll() is None
@@ -97,7 +97,7 @@ def test_signals_work_without_pidfd(monkeypatch, lacking) -> None:
     if lacking == "interpreter":
         monkeypatch.delattr(os, "pidfd_open")
     child = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"])
-    found = procfs.read_stat(child.pid)
+    found = read_stat(child.pid)
     assert found is not None
     assert procfs.send_signal(found, signal.SIGTERM)
     assert child.wait(PATIENCE_SECONDS) == -signal.SIGTERM

@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 
+from kvtierd.base.processes import read_stat
 from kvtierd.host import containers
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units import procfs
@@ -70,7 +71,7 @@ def test_usage_counts_what_runs_below_a_process() -> None:
         assert parent.stdout is not None
         parent.stdout.readline()
         seconds, memory_bytes = procfs.read_tree_usage(parent.pid)
-        alone = procfs.read_stat(parent.pid)
+        alone = read_stat(parent.pid)
         parent.communicate(b"\n")
     assert alone is not None
     assert seconds > 0
