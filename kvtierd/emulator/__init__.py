@@ -1,7 +1,7 @@
 """An emulated Ascend driver, so that the real MemCache pool runs on a host without an NPU.
 
 ``build`` compiles the driver on demand; ``launch`` runs a command so that MemCache finds it; ``memory`` places the
-pool's files; ``delays`` slows the driver down. Only ``series = "emulated"`` uses this package: it is for development,
+pool's files. Only ``series = "emulated"`` uses this package: it is for development,
 tests and the demo.
 
 This package imports nothing by itself: ``launch`` runs before every emulated unit and must start fast.

@@ -22,7 +22,7 @@ import shlex
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from importlib import resources
 from pathlib import Path
 
@@ -56,21 +56,9 @@ class EmulatedDriver:
         """Where the libraries are; belongs into LD_LIBRARY_PATH."""
         return self.home / "lib64"
 
-    def env(self, base: Mapping[str, str] | None = None) -> dict[str, str]:
-        """Returns the variables that a unit needs: ASCEND_HOME_PATH and LD_LIBRARY_PATH.
-
-        Args:
-            base: The environment that they are added to. Only its LD_LIBRARY_PATH matters: it is kept, behind ours.
-        """
-        earlier = (base or {}).get("LD_LIBRARY_PATH", "")
-        search = f"{self.library_dir}:{earlier}" if earlier else str(self.library_dir)
-        return {"ASCEND_HOME_PATH": str(self.home), "LD_LIBRARY_PATH": search}
-
-    def set_inner_version(self, inner_version: str) -> None:
-        """Makes the driver report another release to all processes that start from now on. Use a private cache."""
-        (self.home / "driver" / "version.info").write_text(
-            f"Innerversion={inner_version}\n", encoding="ascii"
-        )
+    def env(self) -> dict[str, str]:
+        """Returns the variables that a unit needs to find the driver."""
+        return {"ASCEND_HOME_PATH": str(self.home), "LD_LIBRARY_PATH": str(self.library_dir)}
 
 
 def locate_driver(cache_dir: Path) -> EmulatedDriver:

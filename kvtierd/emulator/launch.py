@@ -10,7 +10,7 @@ needs no privilege, gives these paths another place. Everything launched with th
 /dev/shm                              ``shm_dir_for(DIR)``, where the pool's memory is
 /dev/hugepages                        an empty directory: the emulation never takes the host's hugepages
 MemCache's directories in /var/log    DIR/log/...
-/run/ascend-emulator-delays           DIR/delays: see ``delays``
+/run/ascend-emulator-delays           DIR/delays: see ``delays.h``
 $TMPDIR, unless it is set             DIR/tmp: engines of different emulated hosts give their sockets one name
 ====================================  ==========================================================================
 """
@@ -25,7 +25,6 @@ from pathlib import Path
 from typing import NoReturn
 
 from kvtierd.emulator import REDIRECT_LIBRARY
-from kvtierd.emulator.delays import FIXED_DIRECTORY, delays_dir_for
 from kvtierd.emulator.memory import SHM, make_memory, make_shared_directory, shm_dir_for, short_link_for
 from kvtierd.errors import EmulatorError, KvtierError, UsageError
 
@@ -37,6 +36,11 @@ INSTALL_INFO_NAME = "ascend_install.info"
 LOG_DIR_NAMES = ("memfabric_hybrid", "memcache_hybrid", "ubsio")
 
 
+def delays_dir_for(root: Path) -> Path:
+    """Returns the directory of the delays. It exists only once a delay has been set."""
+    return root / "delays"
+
+
 def redirected_paths(root: Path) -> dict[str, Path]:
     """Maps each of MemCache's fixed paths to its place in the emulation of ``root``."""
     root = root.resolve()
@@ -46,7 +50,7 @@ def redirected_paths(root: Path) -> dict[str, Path]:
         str(SHM): shm_dir_for(root),
         "/dev/hugepages": root / "hugepages",
         **{f"/var/log/{name}": root / "log" / name for name in LOG_DIR_NAMES},
-        FIXED_DIRECTORY: delays_dir_for(root),
+        "/run/ascend-emulator-delays": delays_dir_for(root),
     }
 
 

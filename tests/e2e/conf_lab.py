@@ -55,7 +55,7 @@ class Oracle:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=self.errors,
-            env=driver.env({"PATH": "/usr/bin:/bin"}),
+            env=driver.env(),
         )
 
     def place(self, data: bytes) -> bytes:

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from kvtierd.emulator.delays import is_waiting, set_delays
+from tests.support.delays import is_waiting, set_delays
 from tests.support.waiting import LONGEST_SECONDS, wait_until
 
 pytestmark = pytest.mark.real

@@ -5,9 +5,9 @@ import signal
 
 import pytest
 
-from kvtierd.emulator.delays import is_waiting, set_delays
 from kvtierd.node.planning.inputs import emulation_root
 from kvtierd.settings import load_settings
+from tests.support.delays import is_waiting, set_delays
 from tests.support.demo_node import ask
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.emulator.delays import is_waiting, set_delays
 from kvtierd.memcache.release_ranks import release_free_ranks
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.workload.demo import free_ports
 from tests.e2e.real_endpoint import SIZE, Endpoint, await_roles
+from tests.support.delays import is_waiting, set_delays
 from tests.support.real_tier import RawClient, RealTier, Unit
 from tests.support.waiting import wait_until
 

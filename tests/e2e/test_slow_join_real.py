@@ -5,10 +5,10 @@ import signal
 
 import pytest
 
-from kvtierd.emulator.delays import is_waiting, set_delays
 from kvtierd.node.planning.inputs import emulation_root
 from kvtierd.pool.client_recovery import HOLDER_DEADLINE_SECONDS
 from kvtierd.settings import load_settings
+from tests.support.delays import is_waiting, set_delays
 from tests.support.demo_node import kvtierctl
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until

@@ -15,6 +15,7 @@ import pytest
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.emulator.memory import shm_dir_for
 from kvtierd.settings import load_settings
+from tests.support.driver_release import set_inner_version
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
@@ -141,7 +142,7 @@ def test_engines_hold_the_pool_and_read_each_others_blocks_over_rdma(node):
 @in_make_check
 def test_an_old_driver_is_named_by_memcaches_first_error(node, tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    ensure_driver(tmp_path / "kvtierd/emulator").set_inner_version("V100R001C23SPC001B220")
+    set_inner_version(ensure_driver(tmp_path / "kvtierd/emulator"), "V100R001C23SPC001B220")
     node.configure(SDMA)
 
     result = run_trial(node)

@@ -7,10 +7,10 @@ import time
 import pytest
 from kvtierd_vllm.pool_guard.memcache import LEASE_SECONDS
 
-from kvtierd.emulator.delays import is_waiting, set_delays
 from tests.engines import guard_faults as faults
 from tests.engines.connector_lab import prompt
 from tests.engines.guard_kinds import running_kinds
+from tests.support.delays import is_waiting, set_delays
 from tests.support.demo_node import kvtierctl
 from tests.support.waiting import wait_until
 

@@ -17,8 +17,8 @@ import time
 from pathlib import Path
 
 from kvtierd.emulator import DEVICE_MEMORY_START
-from kvtierd.emulator.delays import set_delays
 from tests.support import raw_client
+from tests.support.delays import set_delays
 from tests.support.raw_client import DEVICE_TO_POOL, POOL_TO_DEVICE, block_value
 
 DRAM = 1

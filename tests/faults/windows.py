@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator
 
 import psutil
 
-from kvtierd.emulator.delays import is_waiting, set_delays
 from kvtierd.errors import KvtierError
 from tests.faults.lab import Lab, ask_endpoint, emulation_root, unit_process
+from tests.support.delays import is_waiting, set_delays
 from tests.support.demo_node import was_started_with
 
 ALLOCATE_SECONDS = 6.0

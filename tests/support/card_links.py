@@ -6,8 +6,8 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvtierd.emulator.delays import set_card_link
 from kvtierd.workload.demo import DemoNode
+from tests.support.delays import set_card_link
 from tests.support.real_tier import RealTier
 
 

@@ -11,6 +11,7 @@ from kvtierd.memcache.start_errors import find_start_error
 from kvtierd.plan.inventory import AscendInstall
 from kvtierd.plan.memcache.minimums import ALLOCATING_DRIVER, predates_allocating_driver
 from tests.support.demo_node import ask, kvtierctl, units
+from tests.support.driver_release import set_inner_version
 from tests.support.mentions import Mentions
 from tests.support.nodes import RealNode
 from tests.support.real_tier import RealTier
@@ -32,7 +33,7 @@ def driver(tmp_path_factory):
 
 @pytest.fixture
 def tier(driver, tmp_path):
-    driver.set_inner_version(ALLOCATING_DRIVER)
+    set_inner_version(driver, ALLOCATING_DRIVER)
     tier = RealTier(tmp_path / "tier", driver)
     yield tier
     tier.close()
@@ -77,7 +78,7 @@ def record(unit, name):
     ],
 )
 def test_the_planner_finds_the_same_drivers_too_old_as_memcache(tier, inner_version):
-    tier.driver.set_inner_version(inner_version)
+    set_inner_version(tier.driver, inner_version)
     tier.start_meta()
     holder = start_holder(tier, "device_sdma")
     is_refused = predates_allocating_driver(AscendInstall(driver_inner_version=inner_version))
@@ -98,7 +99,7 @@ def test_the_planner_finds_the_same_drivers_too_old_as_memcache(tier, inner_vers
 )
 def test_a_fault_of_the_host_is_named(tier, name, protocol, inner_version, prefix):
     tier.start_meta()
-    tier.driver.set_inner_version(inner_version)
+    set_inner_version(tier.driver, inner_version)
     tier.enter = prefix
     holder = start_holder(tier, protocol, device=1)
     assert error_code(holder) == f"memcache.{name.partition('.')[0]}"
@@ -154,7 +155,7 @@ def test_metaservice_and_purge_need_no_driver_although_they_import_torch(
 def test_status_names_the_first_error_of_a_holder(tmp_path):
     """``[meta] env`` gives the MetaService and the holder an old driver."""
     driver = ensure_driver(tmp_path / "driver")
-    driver.set_inner_version(OLD_DRIVER)
+    set_inner_version(driver, OLD_DRIVER)
     settings = {"pool": {"dram": "1GiB", "protocol": "device_sdma"}, "meta": {"env": driver.env()}}
     with RealNode(settings, {"engine": {"ref": None}}, wait=False) as node:
         expected = Mentions("driver is too old", "does not support sdma", "25.5.1")

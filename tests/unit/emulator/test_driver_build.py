@@ -33,12 +33,9 @@ def test_it_looks_like_an_ascend_installation(shared_driver: EmulatedDriver) -> 
         assert stat.S_IMODE(path.stat().st_mode) == 0o755  # other users run units
 
 
-def test_env_keeps_an_earlier_library_path_behind_ours(shared_driver: EmulatedDriver) -> None:
+def test_env_names_the_driver_and_its_libraries(shared_driver: EmulatedDriver) -> None:
     ours = str(shared_driver.library_dir)
     assert shared_driver.env() == {"ASCEND_HOME_PATH": str(shared_driver.home), "LD_LIBRARY_PATH": ours}
-    assert (
-        shared_driver.env({"LD_LIBRARY_PATH": "/opt/x", "HOME": "/h"})["LD_LIBRARY_PATH"] == f"{ours}:/opt/x"
-    )
 
 
 def test_a_cached_driver_needs_no_compiler(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,15 +8,8 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Literal
 
+from kvtierd.emulator.launch import delays_dir_for
 from kvtierd.emulator.memory import make_shared_directory
-
-FIXED_DIRECTORY = "/run/ascend-emulator-delays"
-"""Where the libraries look (``delays.h``). ``launch`` redirects it to ``delays_dir_for(root)``."""
-
-
-def delays_dir_for(root: Path) -> Path:
-    """Returns the directory of the delays. It exists only once a delay has been set."""
-    return root / "delays"
 
 
 def set_delays(
