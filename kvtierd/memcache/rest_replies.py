@@ -41,10 +41,6 @@ class MetaHealth(RestReply):
 
     status: str
     service_ready: bool
-    role: str = ""
-    ha_state: str = ""
-    leader_address: str = ""
-    view_version: int = 0
 
     @property
     def ok(self) -> bool:
@@ -65,8 +61,6 @@ class Capacity(RestReply):
 
     dram: MediumUsage = Field(alias="cpu")
     hbm: MediumUsage = Field(alias="npu")
-    data_source_ready: bool = True
-    degraded: bool = False
 
 
 class Segment(RestReply):
@@ -77,7 +71,6 @@ class Segment(RestReply):
     total_bytes: Count
     used_bytes: Count
     remaining_bytes: Count
-    fragmentation_bytes: Count = 0
 
     @property
     def rank(self) -> int | None:
@@ -112,10 +105,7 @@ class ClusterStatus(RestReply):
 
     ranks: tuple[Rank, ...] = ()
     alive: frozenset[int] = frozenset()
-    heartbeat_age_seconds: dict[int, float] = Field(default_factory=dict)
     world_size: int | None = None
-    listen: tuple[str, ...] = ()
-    state: str = ""
     providers_only: bool = False
     # One each way between a provider and another rank, up to 32 s after a reconnect.
     unconnected_links: int = 0
@@ -156,17 +146,9 @@ class _Group(RestReply):
     ranks: tuple[Rank, ...] = ()
 
 
-class _Heartbeat(RestReply):
-    rank: Count
-    since_last_ms: float = Field(alias="sinceLastMs")
-
-
 class _StoreServer(RestReply):
     alive_ranks: tuple[int, ...] = Field(default=(), alias="aliveRanks")
     group: _Group = Field(default=_Group(), alias="groupManager")
-    heartbeats: tuple[_Heartbeat, ...] = Field(default=(), alias="lastHeartbeat")
-    listen: str = ""
-    state: str = ""
     world_size: int = Field(default=_NO_WORLD_SIZE, alias="worldSize")
 
 
@@ -257,12 +239,7 @@ def parse_cluster_status(body: bytes) -> ClusterStatus:
             )
         ),
         alive=frozenset(rank for server in servers for rank in server.alive_ranks),
-        heartbeat_age_seconds={
-            beat.rank: beat.since_last_ms / 1000 for server in servers for beat in server.heartbeats
-        },
         world_size=max(world_sizes, default=None),
-        listen=tuple(server.listen for server in servers if server.listen),
-        state=" ".join(server.state for server in servers if server.state),
         unconnected_links=sum(server.group.unconnected_links for server in servers),
         pending_links=tuple(link for link in unstable_links if link.state != _IDLE_LINK),
     )

@@ -66,14 +66,10 @@ class LogFollower:
         from_start: Without a position, read the existing lines too.
 
     Attributes:
-        cut_lines: Number of lines truncated to 64 KiB.
-        truncations: How often the file was truncated in place.
-        gaps: How often lines may have been lost because a rotated file was deleted.
         problem: The read error, or ""; a missing file is not an error.
     """
 
     def __init__(self, path: Path, position: Position | None = None, *, from_start: bool = False) -> None:
-        self.cut_lines = self.truncations = self.gaps = 0
         self.problem = ""
         self._path = path
         self._open_log: _OpenLog | None = None
@@ -146,11 +142,10 @@ class LogFollower:
             lines += self._partial_line[:MAX_LINE_BYTES] + b"\n"
             self._partial_line = b""
             self._skipping_long_line = True
-            self.cut_lines += 1
         return lines
 
     def _truncate_long_lines(self, lines: bytes) -> bytes:
-        """Returns the lines, each cut to ``MAX_LINE_BYTES``, and counts the truncated lines in ``cut_lines``."""
+        """Returns the lines, each cut to ``MAX_LINE_BYTES``."""
         parts: list[bytes] = []
         copied_until = at = 0
         while at + MAX_LINE_BYTES < len(lines):
@@ -159,7 +154,6 @@ class LogFollower:
                 at = end + 1
                 continue
             # The line that begins at ``at`` is too long: its beginning counts, its rest is left out.
-            self.cut_lines += 1
             parts += (lines[copied_until : at + MAX_LINE_BYTES], b"\n")
             copied_until = at = lines.index(b"\n", at) + 1
         return b"".join((*parts, lines[copied_until:])) if parts else lines
@@ -180,7 +174,6 @@ class LogFollower:
         # A file that was truncated may have grown past our offset since; then only its first bytes tell.
         was_rewritten = size > opened.offset and not opened.verify_and_extend_mark()
         if size < opened.offset or was_rewritten:
-            self.truncations += 1
             opened.rewind()
             self._partial_line = b""
             self._skipping_long_line = False
@@ -234,7 +227,7 @@ class LogFollower:
     def _open_newer_files(self, opened: _OpenLog) -> list[_OpenLog]:
         """Opens and returns the files that are newer than ``opened``, oldest last.
 
-        If ``opened`` was deleted, returns only the current file, and counts a gap if there are rotated files.
+        If ``opened`` was deleted, returns only the current file.
         """
         newer: list[_OpenLog] = []
         for path in (self._path, *_find_rotated_files(self._path)):
@@ -246,7 +239,6 @@ class LogFollower:
                 return newer
             newer.append(file)
         # Deleted after rotation. Rotated files may have been read already; only the current one is certainly new.
-        self.gaps += len(newer) > 1
         for file in newer[1:]:
             os.close(file.descriptor)
         return newer[:1]
@@ -254,7 +246,7 @@ class LogFollower:
     def _resume_at(self, position: Position) -> None:
         """Opens the file that ``position`` refers to at the saved offset, even if it was rotated, and the newer files.
 
-        If that file is gone, counts a gap and opens the current file.
+        If that file is gone, opens the current file.
         """
         newer: list[_OpenLog] = []
         for path in (self._path, *_find_rotated_files(self._path)):
@@ -263,9 +255,7 @@ class LogFollower:
                 continue
             size = os.fstat(file.descriptor).st_size
             if file.inode == position.inode and file.matches(position.mark):
-                if size < position.offset:
-                    self.truncations += 1
-                else:
+                if size >= position.offset:  # or else it was truncated, and is read from its start
                     file.offset = position.offset
                     self._skipping_long_line = position.inside
                 self._open_log = file
@@ -273,7 +263,6 @@ class LogFollower:
                 return
             newer.append(file)
         # The file is gone: continue with the current one.
-        self.gaps += 1
         for file in newer[1:]:
             os.close(file.descriptor)
         self._open_log = newer[0] if newer else None

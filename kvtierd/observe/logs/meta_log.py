@@ -55,8 +55,7 @@ class MetaLogCounts:
 
     Attributes:
         evictions: Eviction lines.
-        evicted_keys: Keys that those lines planned to evict.
-        odd_evictions: Eviction lines whose count underflowed on an empty list; they add no keys.
+        evicted_keys: Keys that those lines planned to evict. A count that underflowed on an empty list adds none.
         thresholds: High and low percentage of the last hot reload, if any.
         errors: Lines by ``ERROR_KINDS``. A missed get logs two error lines.
         failed_allocations: Keys that got no space. Unlike the metrics, the log leaves out keys that exist already.
@@ -65,7 +64,6 @@ class MetaLogCounts:
 
     evictions: int = 0
     evicted_keys: int = 0
-    odd_evictions: int = 0
     thresholds: tuple[int, int] | None = None
     errors: dict[str, int] = dataclasses.field(default_factory=lambda: dict.fromkeys(ERROR_KINDS, 0))
     failed_allocations: int = 0
@@ -88,21 +86,18 @@ class MetaLogCounts:
                 self.failed_allocations += bool(_FAILED_ALLOCATION.match(text))
 
     def _count_evicted_line(self, match: re.Match[bytes]) -> None:
-        """Counts an "Evicted" line with its keys, or as odd if the logged number of keys has underflowed."""
+        """Counts an "Evicted" line with its keys, or without them if the logged number of keys has underflowed."""
         evicted, _, keys_before, keys_after = match.groups()
         if keys_before is not None and int(keys_after) > int(keys_before):  # 0 => 18446744073709551615
             self.evictions += 1
-            self.odd_evictions += 1
         else:
             self._count_eviction(int(evicted))
 
     def _count_eviction(self, keys: int) -> None:
-        """Counts one eviction of so many keys, or as odd if the number is implausibly large."""
+        """Counts one eviction of so many keys, or of none if the number is implausibly large."""
         self.evictions += 1
         if keys < _MAX_KEYS:
             self.evicted_keys += keys
-        else:
-            self.odd_evictions += 1
 
 
 def _matching_lines(lines: bytes, word: bytes, header: re.Pattern[bytes]) -> Iterator[bytes]:

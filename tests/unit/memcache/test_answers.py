@@ -27,7 +27,6 @@ def recorded(name: str) -> bytes:
 def test_health() -> None:
     health = parse_health(recorded("health.json"))
     assert health.ok
-    assert (health.status, health.role, health.view_version) == ("ok", "unknown", 0)
     assert not health.model_copy(update={"service_ready": False}).ok
     assert not health.model_copy(update={"status": "starting"}).ok
 
@@ -58,7 +57,6 @@ def test_cluster_status_before_anyone_has_joined() -> None:
     cluster = parse_cluster_status(recorded("cluster-status-empty.json"))
     assert cluster.ranks == ()
     assert cluster.world_size is None
-    assert cluster.state == "SS_INITED"
 
 
 def test_cluster_status_with_a_pool_holder_and_clients() -> None:
@@ -70,7 +68,6 @@ def test_cluster_status_with_a_pool_holder_and_clients() -> None:
     assert cluster.roles() == {0: "provider", 1: "proxy"}
     assert cluster.alive == {0, 1}
     assert cluster.world_size == 16
-    assert 0 <= cluster.heartbeat_age_seconds[0] < 5
 
 
 def test_cluster_status_with_a_lost_role() -> None:

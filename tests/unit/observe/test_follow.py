@@ -93,7 +93,6 @@ def test_rotation_loses_nothing_and_doubles_nothing(log):
     log.rotate()
     log.say("d1")
     assert read_all(follower) == ["b1", "c1", "d1"], "three starts between two looks"
-    assert follower.gaps == 0
 
 
 def test_what_is_written_to_the_old_file_after_its_renaming_counts(log):
@@ -128,7 +127,7 @@ def test_a_file_removed_and_made_anew(log):
     assert read_all(follower) == ["b"]
 
 
-def test_rotated_out_of_reach_goes_on_with_the_current_one_and_is_counted(log):
+def test_rotated_out_of_reach_goes_on_with_the_current_one(log):
     follower = follow(log)
     log.say("a")
     assert read_all(follower) == ["a"]
@@ -136,7 +135,6 @@ def test_rotated_out_of_reach_goes_on_with_the_current_one_and_is_counted(log):
         log.rotate(keep=2)
         log.say(name)
     assert read_all(follower) == ["e"]
-    assert follower.gaps == 1
 
 
 def test_truncation_begins_anew(log):
@@ -146,7 +144,6 @@ def test_truncation_begins_anew(log):
     os.truncate(log.path, 0)
     log.say("d")
     assert read_all(follower) == ["d"]
-    assert follower.truncations == 1
 
 
 def test_truncation_that_grew_past_the_old_end_is_seen_too(log):
@@ -156,10 +153,9 @@ def test_truncation_that_grew_past_the_old_end_is_seen_too(log):
     os.truncate(log.path, 0)
     log.say("longer than before", "more")
     assert read_all(follower) == ["longer than before", "more"]
-    assert follower.truncations == 1
 
 
-def test_long_lines_are_cut_and_counted(log):
+def test_long_lines_are_cut(log):
     follower = follow(log)
     sizes = (MAX_LINE_BYTES - 1, MAX_LINE_BYTES, MAX_LINE_BYTES + 1, 3 * BLOCK_BYTES, 10)
     for index, size in enumerate(sizes):
@@ -167,7 +163,6 @@ def test_long_lines_are_cut_and_counted(log):
     lines = read_all(follower)
     assert [line[0] for line in lines] == ["0", "1", "2", "3", "4"]
     assert [len(line) for line in lines] == [MAX_LINE_BYTES - 1, *[MAX_LINE_BYTES] * 3, 10]
-    assert follower.cut_lines == 2
 
 
 def test_bytes_that_are_no_text_and_carriage_returns(log):
@@ -206,7 +201,6 @@ def test_an_inode_used_again_is_another_file(log):
     assert log.path.stat().st_ino == inode
     follower = LogFollower(log.path, position)
     assert read_all(follower) == ["y" * 400]
-    assert follower.gaps == 1
 
 
 def test_a_place_in_the_middle_of_a_long_line_is_kept(log):
@@ -315,4 +309,3 @@ def test_whatever_happens_in_between_every_line_comes_once(tmp_path_factory, rng
     log.say("end")
     heard += read_all(follower)
     assert heard == [*said, "end"]
-    assert (follower.gaps, follower.truncations) == (0, 0)

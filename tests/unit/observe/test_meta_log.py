@@ -40,12 +40,12 @@ def test_the_forms_of_an_eviction(form, text, keys):
     assert (counts.evictions, counts.evicted_keys) == (1, keys)
 
 
-def test_an_empty_list_that_wraps_around_adds_nothing_and_is_flagged():
+def test_an_empty_list_that_wraps_around_adds_nothing():
     counts = counted(
         FILE.format("info", "Evicted 1 keys from DRAM. Number of keys: 0 => 18446744073709551615."),
         FILE.format("info", "Evicted 18446744073709551615 keys from DRAM. Candidate count: 58."),
     )
-    assert (counts.evictions, counts.evicted_keys, counts.odd_evictions) == (2, 0, 2)
+    assert (counts.evictions, counts.evicted_keys) == (2, 0)
 
 
 @pytest.mark.parametrize(
