@@ -52,6 +52,11 @@ class Finding:
     until_seconds: float | None = None
     problem_kind: ProblemKind | None = None
 
+    @classmethod
+    def proposing(cls, proposal: Proposal, *, text: str = "", key: str = "") -> Finding:
+        """Returns a finding that holds for the proposal's rule and target. ``text`` is by default its reason."""
+        return cls(proposal.rule, proposal.target, FindingState.HOLDS, text or proposal.reason, proposal, key)
+
     @property
     def name(self) -> tuple[str, str]:
         """The rule's name and the ``key``, or else the target. The pair identifies the finding across steps."""

@@ -29,10 +29,5 @@ def evaluate_pool_harms(
             yield Finding(rule, engine.unit, state, text)
             continue
         advice = Advise(f"the pool slows {engine.unit} down; {advise(engine, benefit, {})}")
-        yield Finding(
-            rule,
-            engine.unit,
-            FindingState.HOLDS,
-            text,
-            Proposal(rule, engine.unit, advice, text, group=unit_group(engine)),
-        )
+        proposal = Proposal(rule, engine.unit, advice, text, group=unit_group(engine))
+        yield Finding.proposing(proposal)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from kvtierd.base.events import Severity
 from kvtierd.base.wording import pluralize
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.policy.action_history import ActionHistory
@@ -78,15 +77,17 @@ def evaluate_engine_unregistered(
                     policy.unregistered,
                     "it lost its registration: kvtierctl restart brings it back",
                 )
-            yield _finding_with_proposal(
+            proposal = Proposal(
                 rule,
-                engine,
+                engine.unit,
                 action,
                 text,
-                {"registered": "no"},
+                group=unit_group(engine),
+                numbers={"registered": "no"},
                 expected="it finds and stores blocks in L3 again",
                 verified_by="its links at the endpoint",
             )
+            yield Finding.proposing(proposal)
 
 
 def _pool_problem(snapshot: Snapshot) -> str:
@@ -218,7 +219,8 @@ def evaluate_failed_loads(
             yield Finding(rule, engine.unit, FindingState.CLEAR, text, key=first_failure_key)
         else:
             advice = Advise(_describe_next_step(engine, policy))
-            yield _finding_with_proposal(rule, engine, advice, text, numbers, key=first_failure_key)
+            proposal = Proposal(rule, engine.unit, advice, text, group=unit_group(engine), numbers=numbers)
+            yield Finding.proposing(proposal, key=first_failure_key)
         # The finding clears only at a quarter of the level at which it fires, so that it does not flap.
         if failed <= policy.failed_loads_most / 4:
             yield Finding(rule, engine.unit, FindingState.CLEAR, text)
@@ -233,17 +235,19 @@ def evaluate_failed_loads(
             )
         else:
             how = "advise" if _only_gets_advice(engine, policy) else policy.failed_loads
-            yield _finding_with_proposal(
+            proposal = Proposal(
                 rule,
-                engine,
+                engine.unit,
                 _choose_remedy(engine, how, f"its KV loads fail; {FAILED_LOADS_ADVICE}"),
                 text,
-                numbers,
+                group=unit_group(engine),
+                numbers=numbers,
                 severity="error",
                 urgent=True,
                 expected="no more failed loads; without L3 it computes what it would have loaded",
                 verified_by="its count of failed loads stands still",
             )
+            yield Finding.proposing(proposal)
 
 
 def evaluate_failed_loads_everywhere(
@@ -270,32 +274,22 @@ def evaluate_failed_loads_everywhere(
             # Loads from a MetaService that does not answer fail as well, and what it holds is not at fault.
             yield Finding(rule, POOL, FindingState.UNKNOWN, f"{text}; but {pool}")
             return
-        yield Finding(
+        proposal = Proposal(
             rule,
             POOL,
-            FindingState.HOLDS,
+            Purge(),
             text,
-            Proposal(
-                rule,
-                POOL,
-                Purge(),
-                text,
-                severity="error",
-                urgent=True,
-                numbers={"engines": engine_count},
-                expected="loads succeed again, from an empty pool",
-                verified_by="no failed loads in the next window",
-            ),
+            severity="error",
+            urgent=True,
+            numbers={"engines": engine_count},
+            expected="loads succeed again, from an empty pool",
+            verified_by="no failed loads in the next window",
         )
+        yield Finding.proposing(proposal)
     else:
         advice = Advise(f"all engines' KV loads fail; {FAILED_LOADS_ADVICE}")
-        yield Finding(
-            rule,
-            POOL,
-            FindingState.HOLDS,
-            text,
-            Proposal(rule, POOL, advice, text, severity="error", numbers={"engines": engine_count}),
-        )
+        proposal = Proposal(rule, POOL, advice, text, severity="error", numbers={"engines": engine_count})
+        yield Finding.proposing(proposal)
 
 
 def evaluate_l3_attach(
@@ -328,42 +322,15 @@ def evaluate_l3_attach(
         if elapsed < wait or failed:
             yield Finding(rule, engine.unit, FindingState.BETWEEN, text)
         else:
-            yield _finding_with_proposal(
+            proposal = Proposal(
                 rule,
-                engine,
+                engine.unit,
                 AttachL3(engine.unit),
                 text,
-                {"detached_times": detached.times},
+                group=unit_group(engine),
+                numbers={"detached_times": detached.times},
                 severity="info",
                 expected="it finds blocks in L3 again",
                 verified_by="lookups in L3, and no failed loads",
             )
-
-
-def _finding_with_proposal(
-    rule: str,
-    engine: EngineSnapshot,
-    action: Action,
-    text: str,
-    numbers: dict[str, float | int | str],
-    *,
-    key: str = "",
-    severity: Severity = "warning",
-    urgent: bool = False,
-    expected: str = "",
-    verified_by: str = "",
-) -> Finding:
-    """Returns a finding in the state ``HOLDS`` that proposes the action for the engine."""
-    proposal = Proposal(
-        rule,
-        engine.unit,
-        action,
-        text,
-        severity=severity,
-        group=unit_group(engine),
-        urgent=urgent,
-        numbers=numbers,
-        expected=expected,
-        verified_by=verified_by,
-    )
-    return Finding(rule, engine.unit, FindingState.HOLDS, text, proposal, key=key)
+            yield Finding.proposing(proposal)

@@ -49,4 +49,4 @@ def _judge_failing_engine(engine: EngineSnapshot, *, was_restarted: bool) -> Fin
         expected="it registers anew with the prefill engines",
         verified_by="its new run generates a token",
     )
-    return Finding(HANDOVER_FAILING, engine.unit, FindingState.HOLDS, text, proposal)
+    return Finding.proposing(proposal)

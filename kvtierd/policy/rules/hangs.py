@@ -38,4 +38,4 @@ def evaluate_engine_hung(
                 expected="it serves requests again",
                 verified_by="its new run generates a token",
             )
-            yield Finding(rule, engine.unit, FindingState.HOLDS, text, proposal)
+            yield Finding.proposing(proposal, text=text)

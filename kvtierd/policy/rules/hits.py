@@ -59,21 +59,16 @@ def evaluate_zero_hits(
             continue
         cause = zero_hits_cause(engine, snapshot, policy)
         text = f"{text}, though its own tiers hit {repeats:.0%}"
-        yield Finding(
+        proposal = Proposal(
             rule,
             engine.unit,
-            FindingState.HOLDS,
+            Advise(f"{engine.unit} never hits in L3: {cause}"),
             text,
-            Proposal(
-                rule,
-                engine.unit,
-                Advise(f"{engine.unit} never hits in L3: {cause}"),
-                text,
-                group=unit_group(engine),
-                numbers={"query_tokens": int(queried), "repeat_hit_rate": repeats},
-                expected="hits in L3 within minutes",
-            ),
+            group=unit_group(engine),
+            numbers={"query_tokens": int(queried), "repeat_hit_rate": repeats},
+            expected="hits in L3 within minutes",
         )
+        yield Finding.proposing(proposal)
 
 
 def _prefix_repeat_rate(engine: EngineSnapshot) -> float | None:
@@ -178,22 +173,17 @@ def evaluate_l2_costs(
                 f"L2 of {engine.unit} costs more than it gives: leave out l2 and give its"
                 f" {format_size(engine.l2_capacity_bytes)} to [pool] dram"
             )
-            yield Finding(
+            proposal = Proposal(
                 rule,
                 engine.unit,
-                FindingState.HOLDS,
+                advice,
                 text,
-                Proposal(
-                    rule,
-                    engine.unit,
-                    advice,
-                    text,
-                    severity="info",
-                    group=unit_group(engine),
-                    numbers={
-                        "l2_hit_rate": rate,
-                        "l2_tokens_per_gib": l2_per_gib,
-                        "pool_tokens_per_gib": pool_per_gib,
-                    },
-                ),
+                severity="info",
+                group=unit_group(engine),
+                numbers={
+                    "l2_hit_rate": rate,
+                    "l2_tokens_per_gib": l2_per_gib,
+                    "pool_tokens_per_gib": pool_per_gib,
+                },
             )
+            yield Finding.proposing(proposal)

@@ -43,23 +43,18 @@ def evaluate_meta_hung(
         if hung < policy.meta_hung:
             yield Finding(rule, POOL, FindingState.BETWEEN, text)
             return
-        yield Finding(
+        proposal = Proposal(
             rule,
             POOL,
-            FindingState.HOLDS,
+            RestartUnit(META_ID),
             text,
-            Proposal(
-                rule,
-                POOL,
-                RestartUnit(META_ID),
-                text,
-                severity="error",
-                urgent=True,
-                numbers={"hung_seconds": hung},
-                expected="clients come back within seconds; the pool may be purged first",
-                verified_by="it answers, its instance is another one, and the segments are back",
-            ),
+            severity="error",
+            urgent=True,
+            numbers={"hung_seconds": hung},
+            expected="clients come back within seconds; the pool may be purged first",
+            verified_by="it answers, its instance is another one, and the segments are back",
         )
+        yield Finding.proposing(proposal)
 
 
 def evaluate_alloc_failing(
@@ -96,20 +91,15 @@ def evaluate_alloc_failing(
         return
     if not capacity:
         advice = Advise("the pool has no memory: no pool holder has joined; see kvtierctl status for why")
-        yield Finding(
+        proposal = Proposal(
             rule,
             POOL,
-            FindingState.HOLDS,
-            text,
-            Proposal(
-                rule,
-                POOL,
-                advice,
-                f"{text}; no segment is there",
-                severity="error",
-                numbers=numbers,
-            ),
+            advice,
+            f"{text}; no segment is there",
+            severity="error",
+            numbers=numbers,
         )
+        yield Finding.proposing(proposal, text=text)
         return
     use = fraction_of(pool.used_bytes, pool.capacity_bytes)
     low = pool.evict_low_percent or DEFAULT_LOW_PERCENT

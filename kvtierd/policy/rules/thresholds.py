@@ -198,4 +198,4 @@ def _finding_with_proposal(
         verified_by="the MetaService evicts at the new threshold; failed allocations in the next window",
         direction=direction_of(action, high_now_percent=high),
     )
-    return Finding(RULE, POOL, FindingState.HOLDS, text, proposal, key=key)
+    return Finding.proposing(proposal, key=key)
