@@ -9,10 +9,9 @@ from __future__ import annotations
 import collections
 import dataclasses
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Set
 from typing import Any, Literal
 
-from kvtierd.endpoint.failed_saves import SuspectProviders
 from kvtierd.endpoint.gate.list_status import ListStatus
 from kvtierd.memcache import framing
 from kvtierd.memcache.framing import Frame
@@ -28,6 +27,7 @@ RESUME_AHEAD = 512  # a killed endpoint had not accounted for its last batch of 
 RESUME_BEHIND = 64  # it had accounted for requests that it then held, or carried to the next link
 
 ClientKind = Literal["P", "F", "S", "?"]
+FORGET_SUSPECTS_SECONDS = 300.0  # after the last failure
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -150,6 +150,38 @@ class SequenceTracker:
         The range is empty before the first request.
         """
         return range(self._highest + 1, self._highest + 1 + self._ahead) if self._highest else range(0)
+
+
+@dataclasses.dataclass(slots=True)
+class SuspectProviders:
+    """The providers that were in each of a client's recent failed saves, and in none that has worked since.
+
+    A call is spread over the providers and fails as a whole, so a single failure blames the healthy ones too.
+    """
+
+    _ranks: Set[int] = frozenset()
+    _reaches_others: bool = False
+    _failed_at: float = -math.inf
+
+    @property
+    def rank(self) -> int | None:
+        """The only suspect. ``None`` until a save to another rank has worked: the client's own card may be at fault."""
+        return min(self._ranks) if len(self._ranks) == 1 and self._reaches_others else None
+
+    def has_suspects(self, now: float) -> bool:
+        return bool(self._ranks) and now < self._failed_at + FORGET_SUSPECTS_SECONDS
+
+    def record_failure(self, ranks: Set[int], now: float) -> None:
+        """Narrows the suspects to these providers, or starts anew if none of them was a suspect."""
+        common = self._ranks & ranks if self.has_suspects(now) else frozenset()
+        self._reaches_others &= bool(common)
+        self._ranks = common or ranks
+        self._failed_at = now
+
+    def record_success(self, ranks: Set[int], own_rank: int) -> None:
+        """Clears these providers. A copy into the client's own memory uses no link."""
+        self._ranks -= ranks
+        self._reaches_others |= any(rank != own_rank for rank in ranks)
 
 
 @dataclasses.dataclass(slots=True)

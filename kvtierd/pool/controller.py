@@ -209,7 +209,7 @@ class PoolController:
     def drop_orphaned_segments(self, pool: PoolState) -> None:
         """Starts to unmount the empty segments of lost providers in the background, if the pool is serving.
 
-        ``endpoint.commands.unmount`` says why.
+        ``endpoint.commands.handlers.unmount_segment`` says why.
         """
         ranks = set(ranks_with_orphaned_segment(pool))
         self._unmounted_ranks &= ranks

@@ -44,7 +44,7 @@ from kvtierd.endpoint.peers.channel import Message
 from kvtierd.endpoint.peers.counters import HopRefusals, PeerCounters, peer_status_row
 from kvtierd.endpoint.peers.hop import Hello, HopProtocolError, HopReply, HopVerdict, Port
 from kvtierd.endpoint.relay.pump import ClientConnection, ServerConnection
-from kvtierd.endpoint.relay.takeover import retire_socket
+from kvtierd.endpoint.relay.retirement import retire_socket
 from kvtierd.endpoint.state.machine import EndpointState
 from kvtierd.endpoint.targets import Address, DirectTarget
 from kvtierd.errors import EndpointError

@@ -10,12 +10,19 @@ requests, and those sent before the MetaService sees the close.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import socket
 
 from kvtierd.endpoint.relay.actions import RetireServer
 from kvtierd.memcache import framing
+from kvtierd.memcache.framing import Opcode
 
 RETIREMENT_SECONDS = 0.25  # the config-store connection of the same client breaks within this
 MAX_ANSWERS = 16384
+# Which calls of the client were in flight is unknown, so the opcode must tell requests from answers.
+_SERVER_REQUESTS = frozenset(
+    (Opcode.SERVER_PING, Opcode.REPLICATE, Opcode.BLOB_COPY, Opcode.BLOB_DELETE, Opcode.BATCH_BLOB_COPY)
+)
 
 
 class DeadClientResponder:
@@ -85,3 +92,20 @@ def retire_connection(transport: asyncio.Transport, start: RetireServer) -> None
     if retirement.first_answers:
         transport.write(retirement.first_answers)
     asyncio.get_running_loop().call_later(RETIREMENT_SECONDS, transport.abort)
+
+
+async def retire_socket(meta_socket: socket.socket) -> None:
+    """Answers the MetaService's requests with errors for ``RETIREMENT_SECONDS``, then closes the socket.
+
+    It is for a connection that a failed relay process has left. Requests that the process had read are lost with it.
+    """
+    loop = asyncio.get_running_loop()
+    decoder = framing.FrameDecoder()
+    with meta_socket, contextlib.suppress(OSError, framing.FramingError):
+        async with asyncio.timeout(RETIREMENT_SECONDS):
+            while data := await loop.sock_recv(meta_socket, 65536):
+                for frame in decoder.feed(data):
+                    if frame.opcode in _SERVER_REQUESTS:
+                        await loop.sock_sendall(
+                            meta_socket, framing.error_answer(frame.opcode, frame.sequence, 0)
+                        )

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import secrets
 from typing import Final, NamedTuple
 
 from kvtierd.cluster.peers.facts import ProofFacts
-from kvtierd.engines.ranks import list_ranks
-from kvtierd.engines.verify.asking import Asker
-from kvtierd.engines.verify.comparison import HitOutcome, Judgement
+from kvtierd.engines.ranks import RankAddress, list_ranks
+from kvtierd.engines.verify.asking import Asker, Route
+from kvtierd.engines.verify.comparison import HitOutcome, Judgement, PromptSample, judge
 from kvtierd.engines.verify.engine_under_test import EngineUnderTest
+from kvtierd.engines.verify.prompts import nth_seed, random_prompt
 from kvtierd.engines.verify.steps import IN_USE, ProofOptions, verify_engine
-from kvtierd.engines.verify.stored_blocks import judge_stored_blocks
 from kvtierd.engines.verify.verdict import WRONG_ANSWER_CODES
 from kvtierd.errors import KvtierError
 from kvtierd.node.stores.hit_proofs import ProofVerdict
@@ -93,3 +94,25 @@ async def _judge_saved_prompts(
             return await judge_stored_blocks(asker, seed, length, rank)
     except (KvtierError, TimeoutError):
         return None  # the proof with new blocks meets the same, and reports it
+
+
+async def judge_stored_blocks(
+    asker: Asker, seed: int, length: int, rank: RankAddress | None
+) -> Judgement | None:
+    """Compares hits of an earlier proof's two prompts with computed answers; ``None`` if the pool has evicted them.
+
+    That proof may have run on another host. It needs a guard, and saves nothing.
+    """
+    prompts = [random_prompt(nth_seed(seed, number), length) for number in (0, 1)]
+    samples = []
+    for prompt, other_prompt in itertools.cycle(itertools.permutations(prompts)):
+        hit = await asker.ask_pool(prompt, rank)
+        if not (hit.tokens.l3 or hit.answer.is_broken):
+            break
+        computed = [(await asker.ask(prompt, Route.COMPUTE, rank)).answer for _ in range(2)]
+        other = await asker.ask(other_prompt, Route.COMPUTE, rank)
+        samples.append(PromptSample(computed[0], other.answer, tuple(computed), from_pool=(hit.answer,)))
+        judgement = judge(samples)
+        if judgement.outcome is not HitOutcome.NEEDS_ANOTHER_PROMPT:
+            return judgement
+    return None

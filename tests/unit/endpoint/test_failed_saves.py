@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvtierd.endpoint.failed_saves import SuspectProviders
+from kvtierd.endpoint.clients import SuspectProviders
 
 
 @pytest.mark.parametrize(
