@@ -25,9 +25,9 @@ GUESS_AHEAD = 8
 MAX_RANKS = 1024  # MemCache's limit
 RESUME_AHEAD = 512  # a killed endpoint had not accounted for its last batch of frames
 RESUME_BEHIND = 64  # it had accounted for requests that it then held, or carried to the next link
+FORGET_SUSPECTS_SECONDS = 300.0  # after the last failure
 
 ClientKind = Literal["P", "F", "S", "?"]
-FORGET_SUSPECTS_SECONDS = 300.0  # after the last failure
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -77,6 +77,12 @@ MAX_DRAIN_SECONDS = 3600.0  # the longest that lookups miss for one planned acti
 Handler = Callable[[str, dict[str, Any]], Awaitable[dict[str, Any]]]
 
 
+class RequestError(EndpointError):
+    """A request on the control socket is malformed, or cannot be served as it is."""
+
+    code = "endpoint.request"
+
+
 class CommandServer:
     """Serves the socket. ``handler(command, arguments)`` gives the result or raises ``EndpointError``."""
 
@@ -149,9 +155,7 @@ class CommandServer:
                 async with asyncio.timeout(10.0):
                     await writer.drain()
         except ValueError:  # a line beyond the limit
-            error = EndpointError(
-                f"a request is longer than {MAX_REQUEST_BYTES} bytes", code="endpoint.request"
-            )
+            error = RequestError(f"a request is longer than {MAX_REQUEST_BYTES} bytes")
             writer.write(json.dumps({"id": None, "ok": False, "error": error.as_dict()}).encode() + b"\n")
         except (OSError, TimeoutError):
             pass
@@ -168,9 +172,9 @@ class CommandServer:
             try:
                 request = json.loads(line)
             except (ValueError, RecursionError) as error:
-                raise EndpointError(f"the request is not JSON: {error}", code="endpoint.request") from error
+                raise RequestError(f"the request is not JSON: {error}") from error
             if not isinstance(request, dict) or not isinstance(request.get("command"), str):
-                raise EndpointError('a request is an object with a "command"', code="endpoint.request")
+                raise RequestError('a request is an object with a "command"')
             request_id = request.pop("id", None)
             command = request.pop("command")
             return {"id": request_id, "ok": True, "result": await self._handler(command, request)}

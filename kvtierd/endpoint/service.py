@@ -22,7 +22,7 @@ from kvtierd.endpoint.connect.dial import Dialer
 from kvtierd.endpoint.connect.listeners import BACKLOG
 from kvtierd.endpoint.connect.process_lookup import is_alive
 from kvtierd.endpoint.connect.watcher import MetaWatcher
-from kvtierd.endpoint.control import DRAIN_SECONDS, CommandServer
+from kvtierd.endpoint.control import DRAIN_SECONDS, CommandServer, RequestError
 from kvtierd.endpoint.gate.lost_leases import LEASE_SECONDS
 from kvtierd.endpoint.gate.wiring import GateSignals, LocalGate
 from kvtierd.endpoint.inbound.listener import PeerListener
@@ -576,7 +576,7 @@ class EndpointService:
                 (``endpoint.restart-needed``), or the endpoint was given no file (``endpoint.request``).
         """
         if self._config_path is None:
-            raise EndpointError("there is no configuration file", code="endpoint.request")
+            raise RequestError("there is no configuration file")
         config = await asyncio.to_thread(load_config, self._config_path)
         if dataclasses.replace(config, peers=self.config.peers) != self.config:
             changed = [

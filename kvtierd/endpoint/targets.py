@@ -83,13 +83,13 @@ class PeerTarget:
 AnyTarget = DirectTarget | PeerTarget
 
 
-def parse_target(value: object, where: str = "target") -> AnyTarget | None:
+def parse_target(value: object) -> AnyTarget | None:
     """Parses two addresses, ``{"peer": "name"}``, or ``None`` for no master. Raises ``EndpointError``."""
     if value is None:
         return None
     if isinstance(value, dict) and set(value) == {"peer"} and isinstance(value["peer"], str):
         return PeerTarget(value["peer"])
-    return DirectTarget.parse(value, where)
+    return DirectTarget.parse(value)
 
 
 def target_dict(target: AnyTarget | None) -> dict[str, str] | None:

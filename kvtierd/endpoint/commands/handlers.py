@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -12,7 +11,7 @@ from typing import Any
 from kvtierd.endpoint.activity import QUIET_SECONDS
 from kvtierd.endpoint.commands.hold import FAST_POLL_SECONDS, CallHold
 from kvtierd.endpoint.commands.status import build_status
-from kvtierd.endpoint.control import DRAIN_SECONDS, MAX_DRAIN_SECONDS, MAX_QUIESCE_SECONDS
+from kvtierd.endpoint.control import DRAIN_SECONDS, MAX_DRAIN_SECONDS, MAX_QUIESCE_SECONDS, RequestError
 from kvtierd.endpoint.peers.hop import MAX_EPOCH
 from kvtierd.endpoint.relay.actions import Mode
 from kvtierd.endpoint.service import SETTLED_SECONDS, EndpointService
@@ -21,12 +20,11 @@ from kvtierd.endpoint.targets import Address, AnyTarget, DirectTarget, PeerTarge
 from kvtierd.errors import EndpointError
 from kvtierd.memcache import framing, key_lists
 
-_log = logging.getLogger(__name__)
 DRAIN_SHARE = 2 / 3  # of the time for a quiesce; the rest is for the calls in flight
+UNMOUNT_SECONDS = 3.0
 MAX_DRAINS = 4096
 MAX_NAME_CHARS = 64
 _Command = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
-UNMOUNT_SECONDS = 3.0
 
 
 class CommandHandlers:
@@ -71,13 +69,11 @@ class CommandHandlers:
         """
         if command not in self._handlers:
             command_names = ", ".join(self._handlers)
-            raise EndpointError(
-                f"unknown command {command!r}", hint=f"known: {command_names}", code="endpoint.request"
-            )
+            raise RequestError(f"unknown command {command!r}", hint=f"known: {command_names}")
         method, known_arguments = self._handlers[command]
         unknown = set(arguments) - known_arguments
         if unknown:
-            raise EndpointError(f"{command} takes no {min(unknown)!r}", code="endpoint.request")
+            raise RequestError(f"{command} takes no {min(unknown)!r}")
         relays = self._service.peer_listener.relays
         if command == "status":
             await relays.sync()  # for their counters
@@ -117,7 +113,7 @@ class CommandHandlers:
         """
         on = arguments.get("on")
         if not isinstance(on, bool):
-            raise EndpointError(f"on: expected true or false, got {on!r}", code="endpoint.request")
+            raise RequestError(f"on: expected true or false, got {on!r}")
         try:
             if on:
                 # Without a drain, the loads of answered lookups would fail.
@@ -135,7 +131,7 @@ class CommandHandlers:
         """
         epoch = arguments.get("epoch")
         if epoch is not None and (not isinstance(epoch, int) or not 0 < epoch <= MAX_EPOCH):
-            raise EndpointError(f"epoch: expected a number from 1, got {epoch!r}", code="endpoint.request")
+            raise RequestError(f"epoch: expected a number from 1, got {epoch!r}")
         target = self._parse_target_arguments(arguments)
         await self._service.set_target(target, epoch)
         return {
@@ -146,12 +142,12 @@ class CommandHandlers:
     def _parse_target_arguments(self, arguments: dict[str, Any]) -> AnyTarget | None:
         """Returns the checked argument "target"; ``None`` means no master. Raises ``EndpointError``."""
         if "target" not in arguments:
-            raise EndpointError("set_target needs a target", code="endpoint.request")
+            raise RequestError("set_target needs a target")
         try:
             target = parse_target(arguments["target"])
             self._service.config.check_target(target)
         except EndpointError as error:
-            raise EndpointError(error.message, hint=error.hint, code="endpoint.request") from None
+            raise RequestError(error.message, hint=error.hint) from None
         return target
 
     async def _set_admission(self, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -163,9 +159,7 @@ class CommandHandlers:
         try:
             admission = Admission(str(who))
         except ValueError:
-            raise EndpointError(
-                f'who: expected "survivors" or "all", got {who!r}', code="endpoint.request"
-            ) from None
+            raise RequestError(f'who: expected "survivors" or "all", got {who!r}') from None
         self._service.state.set_admission(admission)
         return {"admission": admission.value, "waiting": self._service.admission_control.waiting}
 
@@ -176,7 +170,7 @@ class CommandHandlers:
         """
         rank = arguments.get("rank")
         if type(rank) is not int or not 0 <= rank < 2**32:
-            raise EndpointError("rank must be the number of a rank", code="endpoint.request")
+            raise RequestError("rank must be the number of a rank")
         return {"unmounted": await unmount_segment(self._service, rank)}
 
     async def _cut(self, arguments: dict[str, Any]) -> dict[str, Any]:
@@ -198,7 +192,7 @@ class CommandHandlers:
         """Closes the named peer's links, and returns their number. Raises ``EndpointError`` if "name" is no string."""
         name = arguments.get("name")
         if not isinstance(name, str):
-            raise EndpointError(f"name: expected a peer's name, got {name!r}", code="endpoint.request")
+            raise RequestError(f"name: expected a peer's name, got {name!r}")
         link_count = self._service.peer_listener.drop_links(only=name)
         return {"dropped": link_count}
 
@@ -213,9 +207,7 @@ class CommandHandlers:
         """
         pids = arguments.get("pids")
         if not isinstance(pids, list) or not all(isinstance(pid, int) and pid > 0 for pid in pids):
-            raise EndpointError(
-                f"pids: expected a list of process ids, got {pids!r}", code="endpoint.request"
-            )
+            raise RequestError(f"pids: expected a list of process ids, got {pids!r}")
         # Only present clients are marked, so a later process with one of these ids is unknown.
         for client in self._service.state.clients:
             client.recomputes = client.identity.pid in pids
@@ -232,7 +224,7 @@ class CommandHandlers:
         name = arguments.get("peer")
         peer = self._service.config.find_peer(name) if isinstance(name, str) else None
         if peer is None:
-            raise EndpointError(f"peer: expected a peer's name, got {name!r}", code="endpoint.request")
+            raise RequestError(f"peer: expected a peer's name, got {name!r}")
         await self._call_hold.preconnect(peer)
         return {}
 
@@ -346,7 +338,7 @@ def _parse_drain_name(arguments: dict[str, Any]) -> str:
     """Returns the argument "name". Raises ``EndpointError`` unless it has 1 to ``MAX_NAME_CHARS`` characters."""
     name = arguments.get("name")
     if not isinstance(name, str) or not 0 < len(name) <= MAX_NAME_CHARS:
-        raise EndpointError(f"name: expected 1 to {MAX_NAME_CHARS} characters", code="endpoint.request")
+        raise RequestError(f"name: expected 1 to {MAX_NAME_CHARS} characters")
     return name
 
 
@@ -357,9 +349,7 @@ def _parse_seconds(arguments: dict[str, Any], name: str, default: float | None, 
     """
     value = arguments.get(name, default)
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= limit:
-        raise EndpointError(
-            f"{name}: expected seconds from 0 to {limit:g}, got {value!r}", code="endpoint.request"
-        )
+        raise RequestError(f"{name}: expected seconds from 0 to {limit:g}, got {value!r}")
     return float(value)
 
 
