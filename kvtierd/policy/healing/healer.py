@@ -12,12 +12,13 @@ from kvtierd.base.held_since import HeldSince
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import HEALING
-from kvtierd.base.tasks import suppress_and_log
+from kvtierd.base.tasks import Job, suppress_and_log
 from kvtierd.base.wording import join_names, unit_name
 from kvtierd.cluster.peers.facts import Incident, NodeFacts
+from kvtierd.endpoint.control import EndpointControl
 from kvtierd.engines.failed_loads import FailedLoads
 from kvtierd.engines.identity import IdentityController
-from kvtierd.errors import StateError
+from kvtierd.errors import KvtierError, StateError
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
 from kvtierd.node.stores.guard_reports import GuardedRun
@@ -27,10 +28,10 @@ from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.record import Record
 from kvtierd.plan.units import engine_id
 from kvtierd.policy.healing.incidents import EngineRun, Incidents, is_tracking_incident, suspects_on_peer
-from kvtierd.policy.healing.quarantine import Quarantine
 from kvtierd.policy.healing.replaced_weights import ReplacedRun, ReplacedWeights
 from kvtierd.policy.healing.unconfirmed_loads import UnconfirmedLoad, UnconfirmedLoads
 from kvtierd.policy.rules.healing import why_not_heal
+from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.link import PoolLink
 
 # A peer that has been silent for longer counts as gone, unless its clients are connected.
@@ -47,6 +48,68 @@ class _StoredHealingState(Record):
     unconfirmed_loads: tuple[UnconfirmedLoad, ...] = ()
     replaced_weights: dict[str, ReplacedRun] = {}  # noqa: RUF012 - by unit
     guarded_runs: dict[str, GuardedRun] = {}  # noqa: RUF012 - by unit
+
+
+class Quarantine:
+    """Switches the endpoint's quarantine and tracks its state. Call ``run_round`` in each round of the daemon.
+
+    The endpoint saves the quarantine, so it outlasts both processes.
+
+    Args:
+        take_suspects: Is called after the quarantine is switched on or off; if on, before ``in_force`` says so.
+
+    Attributes:
+        in_force: Whether the pool is unreadable; ``None`` while the endpoint has not said.
+        obstacle: Why there can be no quarantine, or "".
+    """
+
+    def __init__(self, pool: PoolLink, take_suspects: Callable[[], None]) -> None:
+        self._pool = pool
+        self._update_suspects = take_suspects
+        self.in_force: bool | None = None
+        self.obstacle = ""
+        self.job = Job("set the pool's quarantine")
+
+    def run_round(self, *, wanted: bool) -> None:
+        """Starts a background job that syncs the endpoint's quarantine, if a quarantine is wanted or on.
+
+        Otherwise, and without an endpoint, sets ``in_force`` to ``False``.
+        """
+        endpoint = self._pool.endpoint
+        status = self._pool.status
+        if endpoint is None:
+            self.in_force = False
+            self.obstacle = "the engines reach the MetaService without an endpoint"
+        elif wanted or self.in_force or (status is not None and status.quarantined):
+            # A connection of its own, since the command waits for loads and the shared one must stay free.
+            self.job.start(self._try_switch, EndpointControl(endpoint.path), wanted=wanted)
+        else:
+            self.in_force = False
+
+    async def _try_switch(self, endpoint: EndpointControl, *, wanted: bool) -> None:
+        """Switches the quarantine and closes the connection. A failure only sets ``in_force`` to ``None``."""
+        with suppress_and_log("set the endpoint's quarantine", KvtierError):  # tried again in the next round
+            try:
+                await self._switch(endpoint, wanted=wanted)
+            except KvtierError:
+                self.in_force = None
+                raise
+            finally:
+                await endpoint.close()
+
+    async def _switch(self, endpoint: EndpointControl, *, wanted: bool) -> None:
+        """Switches the endpoint's quarantine if needed and possible, and updates ``in_force`` and ``obstacle``.
+
+        A switch also makes the healer update its suspects.
+        """
+        status = EndpointStatus.model_validate(await endpoint.status())
+        self.in_force = wanted and status.quarantined
+        self.obstacle = "the endpoint cannot read the calls of a client" if status.plain_links else ""
+        if status.quarantined == wanted or (wanted and self.obstacle):
+            return
+        await endpoint.quarantine(on=wanted)
+        self._update_suspects()  # an engine that has started meanwhile could still read the pool
+        self.in_force = wanted
 
 
 class Healer:

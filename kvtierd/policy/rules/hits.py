@@ -1,12 +1,13 @@
-"""Rules for ineffective tiers: no L3 hits although prefixes repeat, or an L2 that is not worth its memory.
+"""Rules for ineffective tiers: no L3 hits despite repeats, an L2 that is not worth its memory, a pool that harms.
 
-Both come from the configuration, so these rules only advise, naming the cause where it can be detected.
+All come from the configuration, so these rules only advise, naming the cause where it can be detected.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kvtierd.engines.benefit.report import advise, summarize
 from kvtierd.observe.snapshot import EngineSnapshot, Snapshot
 from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.finding import Finding, FindingState
@@ -187,3 +188,26 @@ def evaluate_l2_costs(
                 },
             )
             yield Finding.proposing(proposal)
+
+
+def evaluate_pool_harms(
+    snapshot: Snapshot, _policy: PolicySettings, _history: ActionHistory
+) -> Iterator[Finding]:
+    """Yields a finding for each engine, with advice if its first token comes later with the pool than without.
+
+    It only advises: TTFT is not all that an operator may care for.
+    """
+    rule = "pool-harms"
+    for engine in snapshot.engines:
+        benefit = engine.benefit
+        if benefit is None or not engine.has_l3:
+            yield Finding(rule, engine.unit, FindingState.CLEAR, "no requests use L3 now")
+            continue
+        text = summarize(benefit)
+        if benefit.verdict != "harms":
+            state = FindingState.UNKNOWN if benefit.verdict == "unknown" else FindingState.CLEAR
+            yield Finding(rule, engine.unit, state, text)
+            continue
+        advice = Advise(f"the pool slows {engine.unit} down; {advise(engine, benefit, {})}")
+        proposal = Proposal(rule, engine.unit, advice, text, group=unit_group(engine))
+        yield Finding.proposing(proposal)

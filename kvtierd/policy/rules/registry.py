@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from kvtierd.policy.finding import Rule
-from kvtierd.policy.rules import benefit, engines, handovers, hangs, healing, hits, meta, pool, thresholds
+from kvtierd.policy.rules import engines, healing, hits, meta, pool, repairs, thresholds
 from kvtierd.settings.policy import RuleName
 
 RULES: Mapping[RuleName, Rule] = {
     # Hangs need no hold time: the snapshot has timed them already.
     "meta-hung": Rule(meta.evaluate_meta_hung),
-    "engine-hung": Rule(hangs.evaluate_engine_hung, needs_master=False, target_is_down=True),
+    "engine-hung": Rule(repairs.evaluate_engine_hung, needs_master=False, target_is_down=True),
     # The rule itself prevents a futile restart, and requests fail while it waits.
     "handover-failing": Rule(
-        handovers.evaluate_handover_failing, cooldown_factor=0.005, needs_master=False, target_is_down=True
+        repairs.evaluate_handover_failing, cooldown_factor=0.005, needs_master=False, target_is_down=True
     ),
     # Answers are wrong until it has acted, so only the budgets block it for long.
     "wrong-blocks": Rule(healing.evaluate_wrong_blocks, cooldown_factor=0.005),
@@ -33,5 +33,5 @@ RULES: Mapping[RuleName, Rule] = {
     "idle-memory": Rule(pool.evaluate_idle_memory, lambda policy: policy.idle_hold),
     "zero-hits": Rule(hits.evaluate_zero_hits, lambda policy: policy.grow_hold),
     "l2-costs": Rule(hits.evaluate_l2_costs, lambda policy: policy.idle_hold),
-    "pool-harms": Rule(benefit.evaluate_pool_harms),
+    "pool-harms": Rule(hits.evaluate_pool_harms),
 }

@@ -55,7 +55,7 @@ class HealingNode:
         endpoint = mock_of(EndpointControl)
         endpoint.status.side_effect = lambda: self.status
         endpoint.quarantine.side_effect = lambda on: self.status.update(quarantined=on)
-        monkeypatch.setattr("kvtierd.policy.healing.quarantine.EndpointControl", lambda _: endpoint)
+        monkeypatch.setattr("kvtierd.policy.healing.healer.EndpointControl", lambda _: endpoint)
         keeper = mock_of(PoolController, view=PoolView("joinable", (), "serving"), purge_began_seconds=0.0)
         self.pool = make_pool(self.node, keeper, endpoint)
         self.start_daemon()
