@@ -68,7 +68,7 @@ def read_ports(view: HostView) -> tuple[PortOwner, ...]:
         # The pids come in falling order, so the lowest is written last and stays.
         owners.update((listeners[inode], pid) for inode in socket_inodes(pid) or () if inode in listeners)
     return tuple(
-        _with_process_name(PortOwner(address=address, port=port, pid=pid))
+        PortOwner(address=address, port=port, pid=pid, process=None if pid is None else process_name(pid))
         for (port, address), pid in sorted(owners.items())
     )
 
@@ -89,12 +89,6 @@ def process_name(pid: int) -> str | None:
         return psutil.Process(pid).name()
     except (psutil.Error, OSError):
         return None
-
-
-def _with_process_name(owner: PortOwner) -> PortOwner:
-    if owner.pid is None:
-        return owner
-    return owner.model_copy(update={"process": process_name(owner.pid)})
 
 
 def _nic_from_files(view: HostView, name: str) -> Nic:

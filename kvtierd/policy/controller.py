@@ -78,7 +78,7 @@ class PolicyController:
         self._file = StateFile(
             node.state_dir / DECIDER.name,
             DECIDER,
-            lambda text: self._add_event("warning", "policy.memory", text),
+            lambda text: node.events.add("warning", "policy.memory", text),
         )
         self._boot = boot_id()
         self._loop = asyncio.get_running_loop()
@@ -316,16 +316,13 @@ class PolicyController:
             what = f"restart {change.resize_unit} with {format_size(change.add_bytes)} of the pool"
         node.events.add("info", "policy.asked", f"{change.sender} asks to {what}: {change.reason}")
         return await self._requests.execute_once(
-            change, lambda text: self._add_event("info", "policy.asked", f"{change.sender} asked: {text}")
+            change, lambda text: node.events.add("info", "policy.asked", f"{change.sender} asked: {text}")
         )
 
     def _report_journal_problem(self, text: str) -> None:
         """Adds an error event for a problem of the journal; may be called from any thread."""
         with contextlib.suppress(RuntimeError):  # the loop has ended
-            self._loop.call_soon_threadsafe(self._add_event, "error", "policy.journal", text)
-
-    def _add_event(self, severity: Severity, kind: str, text: str) -> None:
-        self._node.events.add(severity, kind, text)
+            self._loop.call_soon_threadsafe(self._node.events.add, "error", "policy.journal", text)
 
     # -- saved state
 

@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import dataclasses
 from collections.abc import Callable, Iterator
-from typing import Protocol
 
 import structlog
 
@@ -21,6 +20,7 @@ from kvtierd.node.restart_queue import RESTART_SECONDS
 from kvtierd.observe.snapshot import PoolSnapshot, Snapshot
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.policy.interface import ActionInterface, PartiallyAppliedError, UndoneError, describe_error
+from kvtierd.policy.journal import ActionJournal
 from kvtierd.policy.pool_sizer import RESIZE_SECONDS, PoolSizer
 from kvtierd.policy.proposals import (
     WRONG_BLOCKS,
@@ -63,18 +63,6 @@ class ActionOutcome:
         return self.state == ActionState.DONE
 
 
-class ActionLog(Protocol):
-    """The part of the journal that the executor writes to."""
-
-    def begin(self, proposal: Proposal, *, precondition: str = "") -> int:
-        """Records the start of an action and returns the entry's id."""
-        ...
-
-    def end(self, entry_id: int, state: ActionState, outcome: str) -> None:
-        """Records the final state and the outcome of an action."""
-        ...
-
-
 def action_time_limit(policy: PolicySettings) -> WaitLimit:
     """Returns the time limit of an action. A ``deadline`` that the operator has set includes the units' starts."""
     return WaitLimit(policy.deadline, follows_starts="deadline" not in policy.model_fields_set)
@@ -94,7 +82,7 @@ class Executor:
         self,
         actions: ActionInterface,
         holders: PoolSizer,
-        record: ActionLog,
+        record: ActionJournal,
         limit: WaitLimit,
     ) -> None:
         self._actions = actions

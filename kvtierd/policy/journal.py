@@ -126,8 +126,6 @@ class ActionJournal:
         """Why the journal cannot be written now; "" when it can."""
         self.unwritten = 0
         """Entries and changes of entries that were lost."""
-        self.set_aside: Path | None = None
-        """The new name of a damaged file."""
         self.interrupted: tuple[JournaledAction, ...] = ()
         """Actions that were still running when the previous process ended."""
         self._node = node
@@ -173,9 +171,6 @@ class ActionJournal:
         else:
             newest_first = self._read("ORDER BY id DESC LIMIT ?", (count,))
         return newest_first[::-1]
-
-    def get(self, entry_id: int) -> JournaledAction | None:
-        return next(iter(self._read("WHERE id = ?", (entry_id,))), None)
 
     # -- internals
 
@@ -330,7 +325,6 @@ class ActionJournal:
         for suffix in ("-wal", "-shm"):
             with contextlib.suppress(OSError):
                 Path(f"{self.path}{suffix}").replace(f"{target}{suffix}")
-        self.set_aside = target
         self._report(
             f"{self.path} cannot be used ({error}); it was set aside as {target}, and a new one begun"
         )

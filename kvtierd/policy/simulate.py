@@ -13,7 +13,6 @@ from typing import Any
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.policy.decider import Decider
 from kvtierd.policy.finding import FindingState
-from kvtierd.policy.limits import DecisionContext
 from kvtierd.policy.proposals import Proposal, action_to_json
 from kvtierd.policy.recording import parse_snapshot_line
 from kvtierd.settings.policy import PolicySettings
@@ -61,9 +60,7 @@ class SimulationResult:
     kept_back: dict[str, dict[str, int]]
 
 
-def simulate_policy(
-    snapshots: Iterable[Snapshot], policy: PolicySettings, context: DecisionContext | None = None
-) -> SimulationResult:
+def simulate_policy(snapshots: Iterable[Snapshot], policy: PolicySettings) -> SimulationResult:
     """Returns what a new decider would decide on the snapshots, assuming that every action succeeds at once."""
     decider = Decider(policy)
     decided: list[SimulatedDecision] = []
@@ -75,7 +72,7 @@ def simulate_policy(
         count += 1
         first = snapshot.now_seconds if first is None else first
         last = snapshot.now_seconds
-        for proposal in decider.step(snapshot, context):
+        for proposal in decider.step(snapshot):
             decided.append(SimulatedDecision(snapshot.now_seconds, proposal))
             decider.record_outcome(
                 proposal.id, ok=True, text="taken to succeed", now_seconds=snapshot.now_seconds

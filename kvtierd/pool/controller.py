@@ -6,15 +6,16 @@ import asyncio
 import contextlib
 import functools
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.events import EventLog, Severity
 from kvtierd.base.state_file import StateFile, as_stored
 from kvtierd.base.state_formats import POOL_STATE
 from kvtierd.base.tasks import Job, spawn, suppress_and_log
+from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import KvtierError, MemcacheError
 from kvtierd.host.sandbox import run_outside
 from kvtierd.host.view import HostView
@@ -39,43 +40,7 @@ _FLUSH_METRIC = re.compile(r"^memcache_flush_blobs_total (\d+)", re.MULTILINE)
 _REMOVAL_METRIC = re.compile(r"^(memcache_\w*(?:evict|remove|unmount)\S*) (\S+)", re.MULTILINE)
 
 
-class EndpointCommands(Protocol):
-    """What the pool controller needs of the endpoint's control client."""
-
-    async def status(self) -> Mapping[str, Any]:
-        """Returns the endpoint's status."""
-        ...
-
-    async def serve(self) -> object:
-        """Relays all requests."""
-        ...
-
-    async def recover(self) -> object:
-        """Relays only registrations."""
-        ...
-
-    async def admit(self, who: str) -> object:
-        """Sets which clients may connect: ``survivors`` or ``all``."""
-        ...
-
-    async def forget_keys(self) -> object:
-        """Keeps the present keys out of all later replays."""
-        ...
-
-    async def unmount(self, rank: int) -> bool:
-        """Has the MetaService drop this rank's segment. Returns false, and drops nothing, if the rank has a provider."""
-        ...
-
-    async def cut(self) -> object:
-        """Closes every client's connection once."""
-        ...
-
-    async def quiesce(self, timeout_seconds: float, *, settled_seconds: float | None = None) -> object:
-        """Holds new requests; returns when nothing is in flight."""
-        ...
-
-
-async def _fetch_endpoint_mode(endpoint: EndpointCommands) -> str | None:
+async def _fetch_endpoint_mode(endpoint: EndpointControl) -> str | None:
     """Returns the endpoint's mode, or ``None`` if the endpoint does not answer."""
     mode = None
     with suppress_and_log("ask the endpoint for its mode", KvtierError):
@@ -96,7 +61,7 @@ class PoolController:
         machine: PoolStateMachine,
         *,
         state_file: Path,
-        endpoint: EndpointCommands | None,
+        endpoint: EndpointControl | None,
         purge_argv: tuple[str, ...],
         purge_user: str | None = None,
         purge_env: dict[str, str],
@@ -217,13 +182,13 @@ class PoolController:
         if ranks and self._endpoint is not None and self.view.phase == "serving":
             self._unmounting.start(self._try_unmount_ranks, self._endpoint, sorted(ranks))
 
-    async def _try_unmount_ranks(self, endpoint: EndpointCommands, ranks: Sequence[int]) -> None:
+    async def _try_unmount_ranks(self, endpoint: EndpointControl, ranks: Sequence[int]) -> None:
         """Unmounts these ranks' segments and remembers which were dropped. A ``KvtierError`` is suppressed."""
         # A failure is tried again at the next sample.
         with suppress_and_log("drop the memory of a lost provider", KvtierError):
             self._unmounted_ranks |= await self._unmount_ranks(endpoint, ranks)
 
-    async def _unmount_ranks(self, endpoint: EndpointCommands, ranks: Sequence[int]) -> set[int]:
+    async def _unmount_ranks(self, endpoint: EndpointControl, ranks: Sequence[int]) -> set[int]:
         """Has the MetaService drop the segments and keys of the ranks that have no provider, and returns those ranks.
 
         Adds an event for each dropped rank.
@@ -451,7 +416,7 @@ class PoolController:
             return False
         return True
 
-    async def _command_endpoint(self, endpoint: EndpointCommands, action: PoolAction) -> None:
+    async def _command_endpoint(self, endpoint: EndpointControl, action: PoolAction) -> None:
         """Sends the endpoint the command for an action. A cut also adds a warning event."""
         if action == PoolAction.SERVE:
             await endpoint.serve()

@@ -24,7 +24,7 @@ from kvtierd.quantities import GIB
 # checked between steps of this size.
 STEP_BYTES = 8 * GIB
 # Even a validated count has starved hosts before, so this much memory is always left available.
-DEFAULT_KEEP_AVAILABLE_BYTES = 2 * GIB
+KEEP_AVAILABLE_BYTES = 2 * GIB
 _MAX_STALLED_ROUNDS = 2
 _PAUSE_SECONDS = 0.1
 
@@ -40,7 +40,6 @@ class HugepageManager:
     Args:
         files: The kernel's files.
         ledger: What kvtierd raised so far.
-        keep_available_bytes: Growing stops before ``MemAvailable`` falls below this.
         clock, sleep: Replaceable for tests.
     """
 
@@ -49,13 +48,11 @@ class HugepageManager:
         files: HugepageFiles,
         ledger: HugepageLedger,
         *,
-        keep_available_bytes: int = DEFAULT_KEEP_AVAILABLE_BYTES,
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], None] = time.sleep,
     ) -> None:
         self._files = files
         self._ledger = ledger
-        self._keep_available_bytes = keep_available_bytes
         self._clock = clock
         self._sleep = sleep
 
@@ -225,7 +222,7 @@ class HugepageManager:
                 return ""
             available = self._available_pages(size)
             if available <= 0:
-                keep = self._keep_available_bytes // (1024 * 1024)
+                keep = KEEP_AVAILABLE_BYTES // (1024 * 1024)
                 return f"taking more would leave the host less than {keep} MiB of available memory"
             # Surplus pages become persistent first, so the step counts from the total.
             goal = min(target, before.total + min(step, available))
@@ -314,7 +311,7 @@ class HugepageManager:
         if available is None:
             # The available memory is unknown: allow a whole step.
             return STEP_BYTES // size + 1
-        return (available - self._keep_available_bytes) // size
+        return (available - KEEP_AVAILABLE_BYTES) // size
 
 
 def default_deadline_seconds(plan: HugepagePlan) -> float:

@@ -14,7 +14,6 @@ import os
 import re
 import secrets
 import signal as signals
-import sys
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -57,7 +56,6 @@ class ShimBackend:
         log_dir: Where the output goes. Created when needed.
         log_max_bytes: Size at which an output file is rotated.
         log_keep: How many rotated files are kept of each unit.
-        python: The interpreter for the shims; it needs nothing but the standard library.
     """
 
     name = "shim"
@@ -69,13 +67,11 @@ class ShimBackend:
         *,
         log_max_bytes: int = 16 * 1024 * 1024,
         log_keep: int = 4,
-        python: str = sys.executable,
     ) -> None:
         self._units_dir = runtime_dir.absolute() / "units"
         self._log_dir = log_dir.absolute()
         self._log_max_bytes = log_max_bytes
         self._log_keep = log_keep
-        self._python = python
         # A unit enters and leaves these two together, with no await in between: ``find`` trusts ``_live_records``,
         # and only the unit's follower keeps that up to date.
         self._live_records: dict[str, Record] = {}  # the last status of units whose shim we follow
@@ -474,7 +470,7 @@ class ShimBackend:
                 path.mkdir(mode=0o750, parents=True, exist_ok=True)
         request |= {"log": str(self._log_path(unit_id))}
         request |= {"log_max_bytes": self._log_max_bytes, "log_keep": self._log_keep}
-        return await launch_shim(self._python, directory, request)
+        return await launch_shim(directory, request)
 
     def _unit_directory(self, unit_id: str) -> Path:
         """Returns the unit's runtime directory. Raises ``UnitError`` for an invalid id."""

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import os
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -68,7 +69,7 @@ async def ask_shim(directory: Path, request: dict[str, Any], limit_seconds: floa
         writer.close()
 
 
-async def launch_shim(python: str, directory: Path, request: dict[str, Any]) -> Record:
+async def launch_shim(directory: Path, request: dict[str, Any]) -> Record:
     """Runs ``kvtierd.units.shim.start`` with this request and returns the new record.
 
     Raises:
@@ -80,7 +81,7 @@ async def launch_shim(python: str, directory: Path, request: dict[str, Any]) -> 
     if library_path:  # the interpreter itself may need it; the unit never sees it
         environment["LD_LIBRARY_PATH"] = library_path
     process = await asyncio.create_subprocess_exec(
-        *(python, "-I", "-S", "-c", _BOOT_LAUNCHER, _IMPORT_ROOT, unit_id),
+        *(sys.executable, "-I", "-S", "-c", _BOOT_LAUNCHER, _IMPORT_ROOT, unit_id),
         env=environment,
         cwd="/",
         stdin=asyncio.subprocess.PIPE,

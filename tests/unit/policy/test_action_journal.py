@@ -22,6 +22,10 @@ def open_entries(journal):
     return [entry for entry in journal.newest_entries(10**6) if entry.state in {"under way", "half done"}]
 
 
+def entry_of(journal, number):
+    return next((entry for entry in journal.newest_entries(10**6) if entry.id == number), None)
+
+
 def proposal(n=1, target="pool"):
     return Proposal(
         "pool-small", target, AddHolder("b", n * 1024**3), f"the pool turns over {n} times", numbers={"n": n}
@@ -62,7 +66,7 @@ def test_an_action_from_beginning_to_end(make, said):
     )
     journal.end(number, "done", "capacity grew by 1 GiB")
     assert open_entries(journal) == []
-    entry = journal.get(number)
+    entry = entry_of(journal, number)
     assert (entry.at_unix_seconds, entry.ended_unix_seconds, entry.state) == (100.0, 130.0, "done")
     assert (entry.node, entry.rule, entry.target) == ("a", "pool-small", "pool")
     assert entry.what == InOrder("add", "1 GiB", "b")
@@ -79,7 +83,6 @@ def test_entries_come_back_in_order_and_by_target(make):
     assert [e.why[-7:-6] for e in journal.newest_entries(3)] == ["2", "3", "4"]
     assert [e.target for e in journal.newest_entries(target="engine")] == ["engine"] * 3
     assert journal.newest_entries()[0].ended_unix_seconds == 1000.0
-    assert journal.get(99) is None
 
 
 def test_what_is_there_is_there_after_a_restart(make):
@@ -114,7 +117,7 @@ def test_it_is_bounded_and_what_is_under_way_stays(make):
         journal.record_instant(proposal(i), "said")
     assert journal.path.stat().st_size <= 1.2 * size
     assert make(kept_rows=100).newest_entries(10_000)[-1].id == 4001
-    assert journal.get(4000) is not None
+    assert entry_of(journal, 4000) is not None
 
 
 @pytest.mark.slow
@@ -152,10 +155,10 @@ def test_a_damaged_file_is_set_aside_and_said_and_not_deleted(make, said, damage
     damage(journal.path)
     content = journal.path.read_bytes()
     again = make()
-    assert again.set_aside.name == f"{FILE_NAME}.set-aside-19700101T001640Z"
-    assert again.set_aside.read_bytes() == content
+    set_aside = again.path.with_name(f"{FILE_NAME}.set-aside-19700101T001640Z")
+    assert set_aside.read_bytes() == content
     assert len(said) == 1
-    assert str(again.set_aside) in said[0]
+    assert str(set_aside) in said[0]
     assert again.newest_entries() == []
     assert again.record_instant(proposal(), "said") == 1
     assert again.problem == ""
@@ -206,7 +209,7 @@ def test_a_full_disk_is_said_once_and_stops_nobody(make, said):
     journal.end(number, "done", "fine")
     assert journal.problem == ""
     assert "can be written again" in said[-1]
-    assert journal.get(number).state == "done"
+    assert entry_of(journal, number).state == "done"
 
 
 def test_a_directory_that_cannot_be_made_is_said(tmp_path, said):
@@ -269,7 +272,7 @@ def test_kill_9_in_the_middle_loses_nothing_that_was_written_down(make):
         journal = make()
         states = {e.id: e.state for e in journal.newest_entries(100_000)}
         assert journal.problem == ""
-        assert journal.set_aside is None
+        assert not list(journal.path.parent.glob("*.set-aside-*"))
         assert all(states[i] == "done" for i in ended)
         assert all(states[i] in {"done", "half done"} for i in begun)
         assert len([e for e in open_entries(journal) if e.id in begun]) <= 1
