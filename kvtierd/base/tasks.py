@@ -194,6 +194,16 @@ async def wait_until(condition: Callable[[], object], seconds: float, poll_secon
     return True
 
 
+async def wait_for_event(event: asyncio.Event, seconds: float | None) -> bool:
+    """Waits until the event is set, for at most ``seconds``. Returns False if the time ran out."""
+    try:
+        async with asyncio.timeout(seconds):
+            await event.wait()
+    except TimeoutError:
+        return False
+    return True
+
+
 async def write_in_thread(write: Callable[_P, object], *args: _P.args, **kwargs: _P.kwargs) -> None:
     """Runs ``write`` in a thread. A cancelled caller goes on only when the thread has ended.
 

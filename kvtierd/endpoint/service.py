@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import logging
 import math
@@ -13,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from kvtierd.base.tasks import BackgroundTasks, spawn
+from kvtierd.base.tasks import BackgroundTasks, spawn, wait_for_event
 from kvtierd.endpoint.access_log import AccessLog
 from kvtierd.endpoint.activity import ActivitySummary, describe_activity, is_drained, summarize_activity
 from kvtierd.endpoint.config import EndpointConfig, load_config, wants_gate
@@ -599,9 +598,7 @@ class EndpointService:
     async def _tick_loop(self) -> None:
         while True:
             pause = self._tick()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause):
-                    await self._wake_ticker.wait()
+            if await wait_for_event(self._wake_ticker, pause):
                 await asyncio.sleep(MIN_TICK_SECONDS)  # one tick for a burst of wake-ups
             self._wake_ticker.clear()
 

@@ -20,6 +20,7 @@ from typing import Protocol
 
 from kvtierd.base.accounts import account_for_program
 from kvtierd.base.openat import opener
+from kvtierd.base.tasks import wait_for_event
 from kvtierd.errors import HostError
 from kvtierd.plan.inventory import CommandFault
 
@@ -151,19 +152,13 @@ class SystemRunner:
             return CommandResult(words, error=f"cannot be run: {exc}")
         # From here on this call owns the child. The finally block kills it after success, timeout and cancellation alike.
         # start_new_session has made its pid the id of its process group.
-        timed_out = False
         try:
-            async with asyncio.timeout(timeout_seconds):
-                await collector.finished.wait()
-        except TimeoutError:
-            timed_out = True
+            timed_out = not await wait_for_event(collector.finished, timeout_seconds)
         finally:
             # The whole session, including orphans of a leader that has exited.
             with contextlib.suppress(ProcessLookupError, PermissionError):
                 os.killpg(transport.get_pid(), signal.SIGKILL)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_REAP_SECONDS):
-                    await collector.exited.wait()
+            await wait_for_event(collector.exited, _REAP_SECONDS)
             transport.close()
         return CommandResult(
             words,

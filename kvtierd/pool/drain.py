@@ -16,7 +16,7 @@ import enum
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
 
-from kvtierd.base.tasks import BackgroundTasks, Job, suppress_and_log
+from kvtierd.base.tasks import BackgroundTasks, Job, suppress_and_log, wait_for_event
 from kvtierd.cluster.peers.facts import PoolDrain
 from kvtierd.endpoint.control import DRAIN_SECONDS, MAX_DRAIN_SECONDS, EndpointControl
 from kvtierd.errors import ClusterError, KvtierError
@@ -177,10 +177,7 @@ class PoolDrains:
     async def _renew_until_over(self, led: _LedDrain, node: str) -> None:
         """Renews the drain at one node every ``RENEW_SECONDS`` until the drain is over."""
         while not led.is_over.is_set():
-            try:
-                async with asyncio.timeout(RENEW_SECONDS):
-                    await led.is_over.wait()
-            except TimeoutError:
+            if not await wait_for_event(led.is_over, RENEW_SECONDS):
                 await self._request_step(DrainStep.BEGIN, led.drain, [node])
 
     async def _begin_and_wait(self, drain: PoolDrain, nodes: Collection[str]) -> list[str]:

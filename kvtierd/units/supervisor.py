@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from pathlib import Path
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
-from kvtierd.base.tasks import Job, next_tick, spawn, suppress_and_log, survive_errors
+from kvtierd.base.tasks import Job, next_tick, spawn, suppress_and_log, survive_errors, wait_for_event
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import UnitKind, UnitSpec
 from kvtierd.units.backend import UnitBackend, UnitProcess
@@ -200,9 +200,7 @@ class Supervisor:
         """Waits until a unit changes, a timer is due, or the timeout expires."""
         limit = max(WAIT_FLOOR_SECONDS, min(timeout_seconds, self._seconds_until_due()))
         self._watching.start(self._wake_on_change)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(limit):
-                await self._wake.wait()
+        await wait_for_event(self._wake, limit)
         if self._wake.is_set():
             await asyncio.sleep(0)  # waiting for an event that is set does not let other tasks run
             self._unchanged_plan = None

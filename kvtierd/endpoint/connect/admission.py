@@ -28,6 +28,7 @@ import time
 from collections.abc import Callable, Container, Iterator
 from typing import TypeVar, TypeVarTuple
 
+from kvtierd.base.tasks import wait_for_event
 from kvtierd.endpoint.clients import ClientProcess, ProcessIdentity
 from kvtierd.endpoint.config import EndpointConfig
 from kvtierd.endpoint.connect.accounts import (
@@ -86,11 +87,7 @@ class ChangeSignal:
 
     async def wait(self, timeout_seconds: float) -> None:
         """Waits for the next ``notify``, or returns without an error after the timeout."""
-        try:
-            async with asyncio.timeout(timeout_seconds):
-                await self._event.wait()
-        except TimeoutError:
-            pass
+        await wait_for_event(self._event, timeout_seconds)
 
 
 class AdmissionControl:
@@ -516,9 +513,7 @@ async def _peek_handshake(connection: ClientConnection, seconds: float, magic: b
             raise NotAdmitted(f"{len(early)} bytes of a handshake, then nothing")
         # No await since ``early`` was read, so no arrival is missed. The end of the connection sets the event too.
         connection.early_arrived.clear()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(left):
-                await connection.early_arrived.wait()
+        await wait_for_event(connection.early_arrived, left)
 
 
 def _rank_in_hello(early: bytearray) -> int | None:

@@ -27,7 +27,7 @@ import psutil
 
 from kvtierd.base.clock import boottime_seconds, monotonic_seconds
 from kvtierd.base.sockets import ALL_PORTS, listeners_on, socket_inodes
-from kvtierd.base.tasks import suppress_and_log, wait_until
+from kvtierd.base.tasks import suppress_and_log, wait_for_event, wait_until
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.node.state import Node
@@ -295,9 +295,7 @@ class SwitchoverSteps:
         This keeps the daemon's loop from competing with the steps, but not so long that a lease could lapse.
         """
         if monotonic_seconds() < self._hold_until_seconds:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(MAX_ROUND_DELAY_SECONDS):
-                    await self._hold_ended.wait()
+            await wait_for_event(self._hold_ended, MAX_ROUND_DELAY_SECONDS)
 
     async def take_step(self, sender: str, epoch: int, step: str, to: str) -> None:
         """Takes one ``Step`` at the local endpoint for ``sender``, which hands ``epoch`` over to ``to``.

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from kvtierd.base.processes import Stat
-from kvtierd.base.tasks import spawn, suppress_and_log
+from kvtierd.base.tasks import spawn, suppress_and_log, wait_for_event
 from kvtierd.base.wording import pluralize
 from kvtierd.errors import UnitError
 from kvtierd.plan.docker import with_hidden_variables
@@ -279,10 +279,7 @@ class ShimBackend:
 
     async def wait_change(self, timeout_seconds: float) -> bool:
         """Waits until a unit starts, ends or changes its status; returns False on timeout."""
-        try:
-            async with asyncio.timeout(timeout_seconds):
-                await self._changed.wait()
-        except TimeoutError:
+        if not await wait_for_event(self._changed, timeout_seconds):
             return False
         self._changed.clear()
         return True

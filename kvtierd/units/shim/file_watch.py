@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import ctypes
 import os
 from pathlib import Path
+
+from kvtierd.base.tasks import wait_for_event
 
 _IN_MODIFY = 0x2
 _IN_MOVE_SELF = 0x800
@@ -35,9 +36,7 @@ class FileWatch:
         changed = asyncio.Event()
         loop.add_reader(self._fd, changed.set)
         try:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(timeout_seconds):
-                    await changed.wait()
+            if await wait_for_event(changed, timeout_seconds):
                 os.read(self._fd, 4096)
         finally:
             loop.remove_reader(self._fd)

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from kvtierd.base.processes import SLICE
-from kvtierd.base.tasks import suppress_and_log
+from kvtierd.base.tasks import suppress_and_log, wait_for_event
 from kvtierd.base.wording import pluralize
 from kvtierd.errors import UnitError
 from kvtierd.host.environment_file import format_environment_file
@@ -272,10 +272,7 @@ class SystemdBackend:
 
     async def wait_change(self, timeout_seconds: float) -> bool:
         """Waits until systemd signals a change of a unit; returns False on timeout."""
-        try:
-            async with asyncio.timeout(timeout_seconds):
-                await self._watch.changed.wait()
-        except TimeoutError:
+        if not await wait_for_event(self._watch.changed, timeout_seconds):
             return False
         self._watch.changed.clear()
         return True

@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from kvtierd.base.tasks import suppress_and_log
+from kvtierd.base.tasks import suppress_and_log, wait_for_event
 from kvtierd.errors import UnitError
 from kvtierd.units.systemd.bus import MANAGER, SystemdBus, SystemdRefusedError
 from kvtierd.units.systemd.errors import stuck_unit_error
@@ -297,12 +297,7 @@ class ServiceWatch:
 
     async def wait_signal(self, seconds: float) -> bool:
         """Waits until a signal from systemd has arrived since ``clear_signal``; returns False on timeout."""
-        try:
-            async with asyncio.timeout(seconds):
-                await self._signalled.wait()
-        except TimeoutError:
-            return False
-        return True
+        return await wait_for_event(self._signalled, seconds)
 
 
 def _has_job(properties: Properties) -> bool:
