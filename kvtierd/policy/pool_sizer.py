@@ -230,7 +230,7 @@ class HolderRequests:
         self._sizer = holders
         self._tasks_by_token: dict[str, asyncio.Task[tuple[str, int]]] = {}
 
-    async def execute_once(self, change: HolderChange, report: Callable[[str], None]) -> tuple[str, int]:
+    async def execute_once(self, change: HolderChange, report: Callable[[str], object]) -> tuple[str, int]:
         """Executes the request, or joins the request with the same token. Returns the unit's id and its bytes.
 
         Raises ``KvtierError`` if the change fails or too many are under way.
@@ -248,7 +248,7 @@ class HolderRequests:
         # ``_tasks_by_token`` owns the task. If the master's call is cancelled, the change goes on and its result is kept.
         return await run_shielded("changing pool holders for the master", task)
 
-    async def _execute(self, change: HolderChange, report: Callable[[str], None]) -> tuple[str, int]:
+    async def _execute(self, change: HolderChange, report: Callable[[str], object]) -> tuple[str, int]:
         """Resizes the engine, or removes or adds the holder, and reports the result. Returns unit id and bytes.
 
         A ``KvtierError`` is reported too, and raised again.
