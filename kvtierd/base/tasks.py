@@ -175,14 +175,6 @@ def _wake_sleepers(loop: asyncio.AbstractEventLoop, at_seconds: float) -> None:
             woken.set_result(None)
 
 
-async def wait_for_event(event: asyncio.Event, seconds: float | None) -> None:
-    """Waits until the event is set or the time is over; ``None`` sets no limit."""
-    # ``asyncio.wait_for`` of Python 3.11 may lose a cancellation.
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await event.wait()
-
-
 async def wait_until(condition: Callable[[], object], seconds: float, poll_seconds: float) -> bool:
     """Polls until the condition holds or the time is over. Returns whether it holds."""
     loop = asyncio.get_running_loop()
@@ -195,7 +187,8 @@ async def wait_until(condition: Callable[[], object], seconds: float, poll_secon
 
 
 async def wait_for_event(event: asyncio.Event, seconds: float | None) -> bool:
-    """Waits until the event is set, for at most ``seconds``. Returns False if the time ran out."""
+    """Waits until the event is set, for at most ``seconds`` unless that is ``None``. Returns False on timeout."""
+    # ``asyncio.wait_for`` of Python 3.11 may lose a cancellation.
     try:
         async with asyncio.timeout(seconds):
             await event.wait()
