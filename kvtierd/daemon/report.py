@@ -93,7 +93,9 @@ def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
         stale=view.stale,
         last_exit=view.last_exit.describe() if view.last_exit else "",
         remark=remark,
-        advised=view.advised,
+        advised=view.failure is not None,
+        cause=_escape_invalid_utf8(view.cause),
+        remedy=_escape_invalid_utf8(view.failure.remedy) if view.failure else "",
         old_process_serves=view.old_process_serves,
     )
 

@@ -77,7 +77,7 @@ def _find_trouble(view: UnitView, failed_part_nodes: Sequence[str]) -> tuple[_Tr
     if view.state is UnitState.STOPPED:
         return None
     if view.state is UnitState.FAILED:
-        return _Trouble.FAILED, view.reason
+        return _Trouble.FAILED, view.cause
     if view.port_held:
         return _Trouble.PORT_HELD, view.reason
     if failed_part_nodes:
@@ -94,8 +94,8 @@ def _find_trouble(view: UnitView, failed_part_nodes: Sequence[str]) -> tuple[_Tr
 
 
 def _choose_hint(trouble: _Trouble, view: UnitView, down_by_change: Collection[str]) -> str:
-    if view.advised:
-        return ""
+    if view.failure:
+        return view.failure.advice
     if trouble is _Trouble.PORT_HELD:
         return "it starts by itself once the port is free"
     if trouble is _Trouble.FAILED_PART:

@@ -17,13 +17,15 @@ from dataclasses import replace
 from signal import SIGKILL
 
 from kvtierd.base.events import Severity
+from kvtierd.base.wording import unit_name
 from kvtierd.plan.model import Readiness, RestartPolicy, UnitSpec
 from kvtierd.quantities import format_duration
 from kvtierd.units.backend import ProcessExit, UnitProcess
-from kvtierd.units.crash.diagnosis import diagnose, failure_advice
+from kvtierd.units.crash.diagnosis import choose_remedy, diagnose
 from kvtierd.units.unit_state import (
     Action,
     ActionFailure,
+    Failure,
     KillTree,
     LifecycleEvent,
     StartProcess,
@@ -411,9 +413,10 @@ class _LifecyclePass:
             self.emit("exited", reason, "warning")
         elif fatal or failures > policy.limit:
             verdict = "trying again cannot help" if fatal else f"gave up after {failures} failures in a row"
-            self.update_status(failed_digest=started_for, failure_cause=reason)
-            # UnitView.advised relies on this advice being in the reason of every failed unit.
-            reason = f"{reason}; {verdict}: {failure_advice(self.spec, reason, hint)}"
+            remedy = choose_remedy(self.spec, reason, hint)
+            advice = f"{verdict}: {remedy}, then kvtierctl start {unit_name(self.spec.id)}"
+            self.update_status(failed_digest=started_for, failure=Failure(reason, remedy, advice))
+            reason = f"{reason}; {advice}"
             self.enter_state(UnitState.FAILED, reason)
             self.emit("failed", reason, "error")
         else:

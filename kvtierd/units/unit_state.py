@@ -129,6 +129,15 @@ class UnitSample:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class Failure:
+    """Why a unit has failed for good. ``advice`` has the verdict, the ``remedy`` and the command that starts it."""
+
+    cause: str
+    remedy: str
+    advice: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class UnitStatus:
     """The state of a unit that is carried from one pass to the next.
 
@@ -156,7 +165,7 @@ class UnitStatus:
         saw_fatal_sign: It is being stopped because of a fatal error in its output.
         stop_issued: The stop has been handed out (it may first wait for others).
         retry_stop_at: When a stop that failed is tried again, with SIGKILL.
-        failure_cause: Why it has failed for good: ``reason`` without the verdict and the advice.
+        failure: The parts of ``reason``, while it has failed for good.
         waits_for_port: Its start was last deferred because another process has its port.
         failed_digest: The specification that failed; a different one is tried again.
         failed_starts: How many starts have failed in all.
@@ -188,7 +197,7 @@ class UnitStatus:
     saw_fatal_sign: bool = False
     stop_issued: bool = False
     retry_stop_at: float | None = None
-    failure_cause: str = ""
+    failure: Failure | None = None
     waits_for_port: bool = False
     failed_digest: str | None = None
     failed_starts: int = 0

@@ -9,7 +9,7 @@ from typing import Any
 from kvtierd.base.events import Severity
 from kvtierd.plan.model import UnitKind, UnitSpec
 from kvtierd.units.backend import ProcessExit, UnitProcess
-from kvtierd.units.unit_state import UnitState
+from kvtierd.units.unit_state import Failure, UnitState
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -19,8 +19,7 @@ class UnitView:
     ``port_held``: it is not started because another process has its port; ``reason`` names that process.
     ``serving``: it is ready, or degraded by something that does not keep it from answering.
     ``automatic_restarts``: those of ``restarts`` that no operator asked for.
-    ``advised``: it has failed, and ``reason`` ends with the advice on how to start it again.
-    ``cause``: ``reason`` without that advice.
+    ``failure``: the parts of ``reason``, if it has failed and that ends with the advice on how to start it again.
     ``old_process_serves``: a restart in place has failed, and nothing retries it.
     ``start_error``: why the last of ``failed_starts`` failed, if that had the planned settings and none has succeeded since.
     ``earlier_start_error``: the same, if that start had other settings than the planned ones.
@@ -43,12 +42,16 @@ class UnitView:
     serving: bool = False
     group: str | None = None
     automatic_restarts: int = 0
-    advised: bool = False
-    cause: str = ""
+    failure: Failure | None = None
     old_process_serves: bool = False
     failed_starts: int = 0
     start_error: str = ""
     earlier_start_error: str = ""
+
+    @property
+    def cause(self) -> str:
+        """The reason without the advice that follows a failure."""
+        return self.failure.cause if self.failure else self.reason
 
     @property
     def ready(self) -> bool:

@@ -244,8 +244,9 @@ class DemoNode:
         failed = [u for u in reply.units if u.state == "failed"]
         if failed:
             raise KvtierError(
-                f"{failed[0].id} failed: {failed[0].reason}",
+                f"{failed[0].id} failed: {failed[0].cause}",
                 why="\n".join(failed[0].last_lines),
+                hint=failed[0].remedy,
                 code="demo.failed",
             )
 

@@ -12,9 +12,6 @@ from kvtierd.units.output.client_text import without_log_tags
 from kvtierd.units.output.lines import LOG_PREFIX
 
 COMPARED_CHARS: Final = 60  # a message may quote only the beginning of a long line
-_VERDICT: Final = re.compile(
-    r"; (trying again cannot help|gave up after \d+ failures in a row): (?P<remedy>.*), then kvtierctl start \S+"
-)
 _NEEDS_THE_NODE: Final = re.compile(r"\b(kvtierctl|systemctl|journalctl) |kvtierd's log|--ready\b")
 
 
@@ -22,13 +19,11 @@ _NEEDS_THE_NODE: Final = re.compile(r"\b(kvtierctl|systemctl|journalctl) |kvtier
 def reword_errors() -> Iterator[None]:
     """Re-raises a ``KvtierError`` of the block without repeated causes or advice that needs a running node.
 
-    The error is changed in place, and its codes stay. The remedy in a supervisor's verdict replaces the hint.
+    The error is changed in place, and its codes stay.
     """
     try:
         yield
     except KvtierError as error:
-        if verdict := _VERDICT.search(error.message):
-            error.hint = verdict["remedy"]
         error.message = _strip_node_advice(error.message)
         error.hint = "; ".join(_drop_clauses_needing_node(error.hint.split("; ")))
         lines = dict.fromkeys(_strip_node_advice(line) for line in error.why.splitlines())
@@ -37,8 +32,8 @@ def reword_errors() -> Iterator[None]:
 
 
 def _strip_node_advice(text: str) -> str:
-    """Returns the text without the supervisor's verdict and without later clauses that need a running node."""
-    cause, *clauses = _VERDICT.sub("", text).split("; ")
+    """Returns the text without later clauses that need a running node."""
+    cause, *clauses = text.split("; ")
     return "; ".join([cause, *_drop_clauses_needing_node(clauses)])
 
 

@@ -43,14 +43,12 @@ class FakeSupervisor:
         self.shown[unit] = UnitView(
             id=unit, kind=spec.kind, name=spec.name, state=UnitState(state), instance=run, pid=pid, reason=reason,
             serving=state == "ready", since_unix_seconds=float(self._changes), group=self.group, restarts=0,
-            next_try_in_seconds=None, last_lines=(), stale=False, last_exit=None, **{"cause": reason} | fields,
+            next_try_in_seconds=None, last_lines=(), stale=False, last_exit=None, **fields,
         )  # fmt: skip
 
     def change(self, unit, **fields):
         if "state" in fields:
             fields["state"] = UnitState(fields["state"])
-        if "reason" in fields:
-            fields.setdefault("cause", fields["reason"])
         self.shown[unit] = dataclasses.replace(self.shown[unit], **fields)
 
     def run(self, specs):

@@ -112,8 +112,8 @@ def _unit_fields(unit: pb.Unit) -> dict[str, Any]:
     """Returns a unit as JSON values, with its texts sanitised and without its last lines of output."""
     fields = message_dict(unit)
     del fields["last_lines"]  # an engine's output can contain prompts
-    fields["reason"] = _sanitize_text(unit.reason)
-    fields["remark"] = _sanitize_text(unit.remark)
+    for name in ("reason", "cause", "remedy", "remark"):
+        fields[name] = _sanitize_text(fields[name])
     for part in fields["other_parts"]:
         part["reason"] = _sanitize_text(part["reason"])
     return fields

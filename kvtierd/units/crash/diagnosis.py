@@ -160,25 +160,15 @@ def _diagnose_end(
     return Diagnosis(cause, fatal)
 
 
-def failure_advice(spec: UnitSpec, reason: str, hint: str = "") -> str:
-    """Returns a remedy and the start command for a failed unit.
-
-    ``hint`` is the error's own remedy. Without a hint, ``reason`` selects a known remedy; the reason is not shown.
-    """
-    name = unit_name(spec.id)
-    remedy = hint[:1].lower() + hint[1:].rstrip(".")
-    if not remedy:
-        remedy = _usual_remedy(name, reason)
-    return f"{remedy}, then kvtierctl start {name}"
-
-
-def _usual_remedy(name: str, reason: str) -> str:
-    """Returns the first known remedy whose pattern matches ``reason``, or else a pointer to the unit's logs."""
+def choose_remedy(spec: UnitSpec, reason: str, hint: str = "") -> str:
+    """Returns a failed unit's remedy: the error's own ``hint``, else the first known one that fits ``reason``."""
+    if hint:
+        return hint[:1].lower() + hint[1:].rstrip(".")
     own_words = _BACKGROUND.sub("", reason)
     for pattern, remedy in _REMEDIES:
         if pattern.search(own_words):
             return remedy
-    return f"fix the cause (kvtierctl logs {name})"
+    return f"fix the cause (kvtierctl logs {unit_name(spec.id)})"
 
 
 def _is_launch_failure(spec: UnitSpec, end: ProcessExit, cause: str) -> bool:

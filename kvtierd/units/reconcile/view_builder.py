@@ -59,7 +59,7 @@ class ViewBuilder:
         has_outage = self._problems.has_outage(managed.spec.id)
         reason = self._display_reason(managed)
         # The lifecycle ends the reason of every failed unit with advice, but a problem may replace that reason.
-        advised = status.state is UnitState.FAILED and self._overriding_problem(managed) is None
+        shows_failure = status.state is UnitState.FAILED and self._overriding_problem(managed) is None
         has_start_error = bool(status.start_error) and managed.spec.accepts(status.start_error_digest)
         return UnitView(
             id=managed.spec.id,
@@ -79,8 +79,7 @@ class ViewBuilder:
             last_exit=status.last_exit,
             serving=healthy and not restarting and not has_outage,
             port_held=status.state is UnitState.PLANNED and status.waits_for_port,
-            advised=advised,
-            cause=status.failure_cause if advised else reason,
+            failure=status.failure if shows_failure else None,
             old_process_serves=RESTART_SOURCE in self._problems.for_unit(managed.spec.id),
             failed_starts=status.failed_starts,
             start_error=status.start_error if has_start_error else "",

@@ -13,7 +13,7 @@ from kvtierd_vllm.serving import FATAL_PATTERNS
 from kvtierd.base.secrets.redact import Redactor
 from kvtierd.plan.model import RestartPolicy, UnitSpec
 from kvtierd.units.backend import ProcessExit
-from kvtierd.units.crash.diagnosis import diagnose, failure_advice
+from kvtierd.units.crash.diagnosis import choose_remedy, diagnose
 from kvtierd.units.crash.first_error import DOUBT_LINES, FirstErrorFinder
 from kvtierd.units.crash.tracebacks import MAX_STATEMENT_CHARS, TRACEBACK
 from kvtierd.units.output.lines import MAX_CAUSE_CHARS
@@ -258,8 +258,8 @@ def test_a_later_warning_of_cann_is_not_put_down_to_a_survived_traceback():
 def test_the_advice_follows_neither_a_handled_exception_nor_a_statement():
     missing = traceback("ModuleNotFoundError: No module named 'extra'", "import extra")
     fallback = traceback(statement="assert context_length")
-    assert failure_advice(SPEC, reason(core_fails(*missing))).startswith("install what is missing")
-    assert failure_advice(SPEC, reason(core_fails(*missing, *CHAINED, *fallback))).startswith("fix the cause")
+    assert choose_remedy(SPEC, reason(core_fails(*missing))).startswith("install what is missing")
+    assert choose_remedy(SPEC, reason(core_fails(*missing, *CHAINED, *fallback))).startswith("fix the cause")
 
 
 def test_a_module_that_the_engine_did_without_does_not_make_a_crash_permanent():

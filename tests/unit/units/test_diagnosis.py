@@ -8,9 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvtierd.plan.model import RestartPolicy, UnitSpec
-from kvtierd.plan.units import resolve_unit
 from kvtierd.units.backend import ProcessExit
-from kvtierd.units.crash.diagnosis import MAX_CAUSE_CHARS, diagnose, failure_advice
+from kvtierd.units.crash.diagnosis import MAX_CAUSE_CHARS, diagnose
 
 LOGS = Path(__file__).parents[2] / "fixtures" / "engines"
 SPEC = UnitSpec(
@@ -74,10 +73,6 @@ def test_a_long_line_is_cut_around_the_cause():
     cause = judge(["x" * 5000 + "\x1b[31m bad conf: key " + "y" * 5000]).cause
     assert "x bad conf: key" in cause
     assert len(cause) <= MAX_CAUSE_CHARS
-
-
-def test_the_advice_names_the_unit_as_kvtierctl_takes_it():
-    assert resolve_unit(failure_advice(SPEC, "exit 1").split()[-1], [SPEC.id]) == SPEC.id
 
 
 @pytest.mark.parametrize("during_start", [True, False])

@@ -15,8 +15,11 @@ import pytest
 
 from kvtierd.cli.units import unit_reason
 from kvtierd.daemon.report import unit_message
+from kvtierd.daemon.unit_problems import unit_problems
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import EnginePatch, KeyPlan, LogProbe, Readiness, RestartPolicy, StopPolicy, UnitSpec
+from kvtierd.plan.units import resolve_unit
+from tests.support.mentions import InOrder
 from kvtierd.units import procfs
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.probes import ProbeResult
@@ -412,7 +415,13 @@ async def test_a_failed_unit_says_once_how_to_start_it_also_with_a_problem(world
     world.plan = [spec()]
     world.backend.refuse["start", "kvtier-engine-a"] = UnitError("no such program", code="unit.exec")
     await world.steps()
-    assert unit_message(world.view()).advised
+    unit = unit_message(world.view())
+    assert unit.advised
+    assert unit.reason == InOrder(unit.cause, unit.remedy, "kvtierctl start")
+    assert resolve_unit(unit.reason.split()[-1], [unit.id]) == unit.id
+    (problem,) = unit_problems([world.view()])
+    assert f"{problem.cause}; {problem.hint}" == unit.reason
+    assert problem.hint.endswith("kvtierctl start engine-a")
     assert world.view().cause == "no such program"
     assert unit_reason(unit_message(world.view())).count("kvtierctl start") == 1
     world.supervisor.set_problem("kvtier-engine-a", source, "no answer")

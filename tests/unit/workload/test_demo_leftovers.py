@@ -28,7 +28,7 @@ with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as inherited:
 @pytest.mark.parametrize(
     ("error", "shown"),
     [
-        (KvtierError(GAVE_UP, why="loading\nNo module named x\n" * 2),
+        (KvtierError(GAVE_UP, hint="install it", why="loading\nNo module named x\n" * 2),
          "pool-0 failed: No module named x\nwhy: loading\ndo: install it"),
         (KvtierError("not ready", hint="kvtierctl logs says more; --ready gives it longer"), "not ready"),
         (KvtierError("no answer", hint="see kvtierd's log"), "no answer"),
