@@ -50,3 +50,9 @@ def check_sample(name, command, output, *, may_be_longer=False):
             assert all(word in words for word in wording(block[3])), shown
         else:
             assert wording(block[3]) == wording(shown), f"{page.name}: run this test with UPDATE_GOLDENS=1"
+
+
+def assert_up_to_date(file, text):
+    if os.environ.get("UPDATE_GOLDENS") == "1":
+        file.write_text(text)
+    assert file.read_text() == text, f"UPDATE_GOLDENS=1 rewrites {file.name}"

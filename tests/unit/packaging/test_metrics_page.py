@@ -1,23 +1,17 @@
 """docs/metrics.md is what the table of metrics and the alert rules generate."""
 
 import json
-import os
 import re
 from pathlib import Path
 
 from kvpack.metrics_page import alert_rules, render
 
 from tests.support.full_snapshot import DECLARED
+from tests.support.samples import assert_up_to_date
 
 DOCS = Path(__file__).parents[3] / "docs"
 RULES = (DOCS / "dashboards/alerts.yaml").read_text()
 RUNBOOKS = {rule["alert"].lower(): rule["annotations"]["description"] for rule in alert_rules(RULES)}
-
-
-def assert_up_to_date(file: Path, text: str) -> None:
-    if os.environ.get("UPDATE_GOLDENS") == "1":
-        file.write_text(text)
-    assert file.read_text() == text, f"UPDATE_GOLDENS=1 rewrites {file.name}"
 
 
 def test_the_page_is_up_to_date() -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.base.problems import ProblemKind
-from tests.unit.packaging.test_metrics_page import DOCS, assert_up_to_date
+from tests.support.samples import assert_up_to_date
 
 pytestmark = pytest.mark.slow
 
@@ -49,7 +49,7 @@ def kinds():
 
 def test_the_page_is_up_to_date(kinds):
     rows = "".join(f"| `{kind.code}` | {kind.meaning} |\n" for kind in kinds)
-    assert_up_to_date(DOCS / "problems.md", HEAD + rows)
+    assert_up_to_date(ROOT / "docs/problems.md", HEAD + rows)
 
 
 def test_a_code_has_one_meaning_and_the_usual_form(kinds):

@@ -19,7 +19,6 @@ from kvtierd.daemon.unit_problems import unit_problems
 from kvtierd.errors import UnitError
 from kvtierd.plan.model import EnginePatch, KeyPlan, LogProbe, Readiness, RestartPolicy, StopPolicy, UnitSpec
 from kvtierd.plan.units import resolve_unit
-from tests.support.mentions import InOrder
 from kvtierd.units import procfs
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.probes import ProbeResult
@@ -27,7 +26,7 @@ from kvtierd.units.reconcile.managed_unit import ManagedUnit
 from kvtierd.units.supervisor import Supervisor
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitEvent, UnitView
-from tests.support.mentions import Mentions
+from tests.support.mentions import InOrder, Mentions
 
 IDS = itertools.count(1)
 
