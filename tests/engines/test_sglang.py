@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 import signal
 import stat
 import subprocess
@@ -19,7 +20,7 @@ from pathlib import Path
 
 import psutil
 import pytest
-from kvtierd_sglang.lines import LISTENS, PORT_TAKEN, is_ready, parse_host_pools
+from kvtierd_sglang.lines import LISTENS, PORT_TAKEN, READY
 from kvtierd_sglang.plugin import SglangDriver
 
 from kvtierd.base.secrets.files import read_secret
@@ -134,8 +135,8 @@ def test_the_driver_sglang_cpu_has_files_as_l3(lab: ConnectorLab) -> None:
         "again": (whole, 0, 0),
     }
     log = (lab.node.directory / "logs" / "units" / "kvtier-engine-files.log").read_text(errors="replace")
-    (l2,) = (pool for line in log.splitlines() for pool in parse_host_pools(line))
-    assert 0.9e9 < l2.size_bytes <= 1.1e9
+    (l2_gb,) = re.findall(r"hierarchical KV host pool: \d+ tokens, ([\d.]+) GB host memory", log)
+    assert 0.9 < float(l2_gb) <= 1.1
 
 
 def test_the_log_says_its_sizes(engine: Engine) -> None:
@@ -145,7 +146,7 @@ def test_the_log_says_its_sizes(engine: Engine) -> None:
     assert any(found.kv_memory_bytes is not None for found in seen)
     assert any(found.running is not None for found in seen)
     assert not [found.fatal for found in seen if found.fatal]
-    assert sum(map(is_ready, lines)) == 1
+    assert sum(READY in line for line in lines) == 1
 
 
 def test_the_steps_of_the_guides_l3_restore_test(engine: Engine) -> None:

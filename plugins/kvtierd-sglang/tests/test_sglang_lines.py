@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from kvtierd_sglang.lines import LISTENS, is_ready, parse_host_pools, parse_kv_pools, read_line
+from kvtierd_sglang.lines import LISTENS, READY, read_line
 from sglang_contexts import GIB, RECORDED
 
 from kvtierd.plan.engine import EngineObservation
@@ -93,39 +93,28 @@ def test_hybrid_models_have_labels_of_their_own() -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "name", "tokens", "gib"),
+    ("line", "tokens", "gib"),
     [
-        ("KV Cache is allocated. #tokens: 371661, K size: 12.74 GB, V size: 12.74 GB", "", 371661, 25.48),
-        (f"[2026-07-01 15:19:55 TP10] {POOL}", "", 387968, 11.84),
-        ("KV Cache is allocated. dtype: torch.bfloat16, #tokens: 9, KV size: 10.1 GB", "", 9, 10.1),
+        ("KV Cache is allocated. #tokens: 371661, K size: 12.74 GB, V size: 12.74 GB", 371661, 25.48),
+        (f"[2026-07-01 15:19:55 TP10] {POOL}", 387968, 11.84),
+        ("KV Cache is allocated. dtype: torch.bfloat16, #tokens: 9, KV size: 10.1 GB", 9, 10.1),
         (
             "[t] SWA KV Cache is allocated. dtype: torch.bfloat16, #tokens: 64, KV size: 1.00 GB",
-            "SWA",
             64,
             1.0,
         ),
         (
             "Post-capture KV sizing: KV cache allocated. #tokens: 8, K size: 1.00 GB, V size: 1.00 GB",
-            "",
             8,
             2.0,
         ),
     ],
 )
-def test_pools_of_l1(line: str, name: str, tokens: int, gib: float) -> None:
-    (pool,) = parse_kv_pools(line)
-    assert (pool.name, pool.tokens, pool.size_bytes) == (name, tokens, round(gib * GIB))
+def test_pools_of_l1(line: str, tokens: int, gib: float) -> None:
     found = read_line(line)
     assert found is not None
+    assert (found.kv_pool_tokens, found.kv_memory_bytes) == (tokens, round(gib * GIB))
     assert found.kv_tokens is None  # max_total_num_tokens is the authority
-
-
-def test_pools_of_l2() -> None:
-    (pool,) = parse_host_pools(
-        "[t] Allocating kv hierarchical KV host pool: 976576 tokens, 1.00 GB host memory."
-    )
-    assert pool == ("kv", 976576, 10**9)
-    assert parse_host_pools("Allocating kv hierarchical KV host pool: 9765") == ()
 
 
 @pytest.mark.parametrize(
@@ -167,9 +156,8 @@ def test_the_recorded_runs() -> None:
     assert [found.kv_memory_bytes for found in seen if found.kv_memory_bytes] == [round(0.06 * GIB)]
     assert not [found for found in seen if found.fatal]
     assert sum(found.running is not None for found in seen) == sum(" batch, " in line for line in start)
-    assert sum(map(is_ready, start)) == 1
+    assert sum(READY in line for line in start) == 1
     assert sum(LISTENS in line for line in start) == 1
-    assert sum(len(parse_host_pools(line)) for line in start) == 1
     for name, text in (("port-in-use", "Errno 98"), ("bad-model", "couldn't connect")):
         lines = (RECORDED / f"{name}.log").read_text().splitlines()
         fatal = [found.fatal for line in lines if (found := read_line(line)) is not None and found.fatal]

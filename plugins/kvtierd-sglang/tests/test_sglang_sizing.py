@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,11 +12,19 @@ from kvtierd_sglang.flags import SglangOptions, read_options
 from kvtierd_sglang.sizing import GB, count_ranks, size_l2
 from sglang_contexts import GIB, context, pool
 
-from kvtierd.plugin_api import version_of
+from kvtierd.plugin_api import EngineContext, Remarks, version_of
 
 
 def options(args: dict[str, Any]) -> SglangOptions:
-    return read_options(args, ready_deadline_seconds=1, drain_seconds=1)
+    return read_options(args, Remarks(), ready_deadline_seconds=1, drain_seconds=1)
+
+
+def sized(engine: EngineContext, given: SglangOptions, ranks: int) -> SimpleNamespace:
+    remarks = Remarks()
+    per_rank_gb = size_l2(engine, given, ranks, remarks)
+    return SimpleNamespace(
+        per_rank_gb=per_rank_gb, notes=tuple(remarks.notes), refusals=tuple(remarks.refusals)
+    )
 
 
 @pytest.mark.parametrize(
@@ -47,7 +56,7 @@ def test_ranks(args: dict[str, Any], ranks: int) -> None:
     ],
 )
 def test_sizes(l2_bytes: int, ranks: int, model: str, version: str | None, per_rank_gb: int) -> None:
-    size = size_l2(context(l2_bytes=l2_bytes, model=model, version=version), options({}), ranks)
+    size = sized(context(l2_bytes=l2_bytes, model=model, version=version), options({}), ranks)
     assert size.refusals == ()
     assert size.per_rank_gb == per_rank_gb
     (note,) = size.notes
@@ -62,7 +71,7 @@ def test_sizes(l2_bytes: int, ranks: int, model: str, version: str | None, per_r
     model=st.sampled_from(["Qwen3-32B", "gpt-oss-120b"]),
 )
 def test_never_more_than_the_budget(l2_bytes: int, ranks: int, version: str | None, model: str) -> None:
-    size = size_l2(context(l2_bytes=l2_bytes, version=version, model=model), options({}), ranks)
+    size = sized(context(l2_bytes=l2_bytes, version=version, model=model), options({}), ranks)
     if size.per_rank_gb is None:
         assert [refusal.code for refusal in size.refusals] == ["engine.l2-too-small"]
         return
@@ -73,19 +82,19 @@ def test_never_more_than_the_budget(l2_bytes: int, ranks: int, version: str | No
 
 def test_the_whole_host_is_checked() -> None:
     beside = context(l2_bytes=920 * GIB)  # + 100 GiB pool + 10 GiB: more than 1 TiB
-    assert [r.code for r in size_l2(beside, options({}), 8).refusals] == ["engine.l2-too-big"]
+    assert [r.code for r in sized(beside, options({}), 8).refusals] == ["engine.l2-too-big"]
     tight = context(l2_bytes=900 * GIB)
-    size = size_l2(tight, options({}), 8)
+    size = sized(tight, options({}), 8)
     assert size.refusals == ()
     assert [note.code for note in size.notes] == ["engine.l2-size", "engine.l2-memory-now"]
     alone = context(l2_bytes=920 * GIB, pool=pool(capacity_bytes=0))
-    assert size_l2(alone, options({}), 8).refusals == ()
+    assert sized(alone, options({}), 8).refusals == ()
 
 
 def test_without_a_budget_it_is_said_that_nothing_bounds_l2() -> None:
-    assert [n.code for n in size_l2(context(), options({}), 8).notes] == ["engine.l2-unbounded"]
-    assert size_l2(context(), options({"hicache-ratio": 2}), 8).notes == ()
-    twice = size_l2(context(l2_bytes=GIB), options({"hicache-ratio": 2}), 1)
+    assert [n.code for n in sized(context(), options({}), 8).notes] == ["engine.l2-unbounded"]
+    assert sized(context(), options({"hicache-ratio": 2}), 8).notes == ()
+    twice = sized(context(l2_bytes=GIB), options({"hicache-ratio": 2}), 1)
     assert (twice.per_rank_gb, twice.refusals, twice.notes[0].code) == (1, (), "engine.l2-twice")
 
 

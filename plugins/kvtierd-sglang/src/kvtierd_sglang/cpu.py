@@ -5,18 +5,16 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 
-from kvtierd.plugin_api import IDENTITY_MARK, EngineContext, FileSpec, Remarks
+from kvtierd.plugin_api import IDENTITY_MARK, EngineContext, Remarks
 from kvtierd_sglang.driver import EnabledTiers, SglangDriver, count_hosts
 from kvtierd_sglang.flags import SglangOptions
 from kvtierd_sglang.sizing import count_ranks
-from kvtierd_sglang.storage import RenderedStorage
 
 
 class SglangCpuDriver(SglangDriver):
     """Drives the real SGLang on a CPU, with files as L3: for development and tests, without MemCache."""
 
     name = "sglang-cpu"
-    default_port = 30000
     ready_deadline_seconds = 600.0
     drain_seconds = 60.0
     defaults: Mapping[str, str | bool] = {
@@ -43,15 +41,11 @@ class SglangCpuDriver(SglangDriver):
         """Returns the number of ranks on this host, at least 1. Ignores the devices and adds no remarks."""
         return max(1, count_ranks(options) // count_hosts(options))
 
-    def _plan_l3(
-        self, context: EngineContext, options: SglangOptions, remarks: Remarks, files: list[FileSpec]
-    ) -> list[str]:
-        """Returns the arguments for the file back end. Adds no files or remarks."""
-        return self._storage_arguments(self._render_storage_json(context, options))
-
-    def _render_storage_json(self, context: EngineContext, options: SglangOptions) -> RenderedStorage:
-        """Returns the operator's storage options as JSON; without any, the text is ``None``."""
-        return RenderedStorage(json.dumps(dict(options.storage)) if options.storage else None)
+    def _render_storage_json(
+        self, context: EngineContext, options: SglangOptions, remarks: Remarks
+    ) -> str | None:
+        """Returns the operator's storage options as JSON, or ``None`` without any."""
+        return json.dumps(dict(options.storage)) if options.storage else None
 
     def _build_env(self, context: EngineContext, tiers: EnabledTiers, remarks: Remarks) -> dict[str, str]:
         """Returns the environment for a CPU, without MemCache and devices, and with the directory of L3's files."""

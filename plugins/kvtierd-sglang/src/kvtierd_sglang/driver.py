@@ -60,7 +60,6 @@ from kvtierd_sglang.pool_use import why_not_pool
 from kvtierd_sglang.sizing import count_ranks, size_l2
 from kvtierd_sglang.storage import (
     BACKEND,
-    RenderedStorage,
     admin_key_file,
     attach_call,
     detach_call,
@@ -136,8 +135,8 @@ class SglangDriver:
     # -- the launch
 
     def launch(self, context: EngineContext) -> EngineLaunch:
-        options = self._read_options(context)
-        remarks = Remarks(notes=[*options.notes], refusals=[*options.refusals])
+        remarks = Remarks()
+        options = self._read_options(context, remarks)
         tiers = self._decide_tiers(context, options, remarks)
         # The methods below return arguments, and also add to `files`, `ports` and `remarks` in place.
         files: list[FileSpec] = []
@@ -222,17 +221,18 @@ class SglangDriver:
     def _gets_key_patch(self, context: EngineContext, options: SglangOptions) -> bool:
         """Returns whether the drawn admin key comes through the key patch. With ``l3_switch`` it comes as ``--config``."""
         serves_http = _node_rank(context, options) == 0
-        has_key_as_config = context.l3_switch and self._decide_tiers(context, options).l3
+        has_key_as_config = context.l3_switch and self._decide_tiers(context, options, Remarks()).l3
         obstacle = why_not_key_patch(context, _with_config_file_flags(context, options))
         return serves_http and not has_key_as_config and obstacle is None
 
-    def _read_options(self, context: EngineContext) -> SglangOptions:
+    def _read_options(self, context: EngineContext, remarks: Remarks) -> SglangOptions:
         """Parses the engine's args for its version. Without flags for ranks, derives ``tp-size`` from the devices."""
         options = read_options(
             context.args,
+            remarks,
             ready_deadline_seconds=self.ready_deadline_seconds,
             drain_seconds=self.drain_seconds,
-        ).translated_for(context.profile)
+        ).translated_for(context.profile, remarks)
         if self.one_rank_a_device and context.devices and not options.has_rank_flags():
             ranks = len(context.devices) * options.number("nnodes")
             derived = dataclasses.replace(options, flags={"tp-size": ranks, **options.flags})
@@ -266,37 +266,33 @@ class SglangDriver:
             return (health,)
         return (LogProbe(contains=lines.LISTENS), LogProbe(contains=lines.READY), health)
 
-    def _decide_tiers(
-        self, context: EngineContext, options: SglangOptions, remarks: Remarks | None = None
-    ) -> EnabledTiers:
-        """Returns whether the engine has L2 and L3. Adds notes and refusals to ``remarks`` if that is given.
+    def _decide_tiers(self, context: EngineContext, options: SglangOptions, remarks: Remarks) -> EnabledTiers:
+        """Returns whether the engine has L2 and L3. Adds notes and refusals to ``remarks``.
 
         By default, L3 follows ``_has_l3_by_default`` unless the engine cannot use the pool, and L2 is on with L3, a
         size or a store of its own. There is no L3 without L2. A decode engine receives its KV from prefill, so it has
         L1 only.
         """
         if context.role == "decode":
-            if remarks is not None:
-                remarks.note(
-                    "engine.decode-tiers", "role decode: L1 only, the L2 and L3 flags are on prefill engines"
-                )
+            remarks.note(
+                "engine.decode-tiers", "role decode: L1 only, the L2 and L3 flags are on prefill engines"
+            )
             return EnabledTiers(l2=False, l3=False)
         l3 = self._has_l3_by_default(context) if options.l3 is None else options.l3
         why = why_not_pool(context, _with_config_file_flags(context, options))
         if l3 and options.l3 is None and why:
             l3 = False
-            if remarks is not None:
-                remarks.note("engine.no-pool", f"it runs without the pool: {why}")
+            remarks.note("engine.no-pool", f"it runs without the pool: {why}")
         has_sized_l2 = context.l2_bytes is not None and not options.is_l1_off
         l2_by_default = l3 or has_sized_l2 or BACKEND_FLAG in options.flags
         l2 = l2_by_default if options.l2 is None else options.l2
-        if remarks is not None and l3 and not l2:
+        if l3 and not l2:
             remarks.refuse(
                 "engine.l3-needs-l2",
                 "SGLang moves KV between L1 and L3 through L2: it cannot have L3 without L2",
                 'remove l2 = "off", or write l3 = "off" too',
             )
-        if remarks is not None and not l2 and context.l2_bytes is not None:
+        if not l2 and context.l2_bytes is not None:
             # Not refused: a drop-in, such as that of bench compare, can turn L2 off but cannot remove the size.
             remarks.note("engine.l2-off", "its args turn L2 off, so the size in l2 is not used")
         return EnabledTiers(l2=l2, l3=l3 and l2)
@@ -377,39 +373,33 @@ class SglangDriver:
         self, context: EngineContext, options: SglangOptions, ranks_here: int, remarks: Remarks
     ) -> list[str]:
         """Returns the arguments that turn L2 on and size it, and adds the sizing's notes and refusals."""
-        size = size_l2(context, options, ranks_here)
-        remarks.notes += size.notes
-        remarks.refusals += size.refusals
+        per_rank_gb = size_l2(context, options, ranks_here, remarks)
         argv = ["--enable-hierarchical-cache", *_default_arguments(self.l2_defaults, options)]
-        if size.per_rank_gb is not None:
-            argv += ["--hicache-size", str(size.per_rank_gb)]
+        if per_rank_gb is not None:
+            argv += ["--hicache-size", str(per_rank_gb)]
         return argv
 
     def _plan_l3(
         self, context: EngineContext, options: SglangOptions, remarks: Remarks, files: list[FileSpec]
     ) -> list[str]:
-        """Returns the storage back end's arguments. Adds SGLang's MetaService file to ``files``, and remarks."""
-        storage = self._render_storage_json(context, options)
-        remarks.notes += storage.notes
-        remarks.refusals += storage.refusals
-        file, refusals = metaservice_file(context)
-        remarks.refusals += refusals
+        """Returns the storage back end's arguments. With MemCache, adds SGLang's MetaService file to ``files``."""
+        storage = self._render_storage_json(context, options, remarks)
+        file = metaservice_file(context, remarks) if self.uses_memcache else None
         if file is not None:
             files.append(file)
             remarks.note(
                 "engine.metaservice",
                 f"kvtierd's own unit runs the MetaService; {file.path} says the same addresses in SGLang's form",
             )
-        return self._storage_arguments(storage)
-
-    def _render_storage_json(self, context: EngineContext, options: SglangOptions) -> RenderedStorage:
-        return storage_json(context, options.storage)
-
-    def _storage_arguments(self, storage: RenderedStorage) -> list[str]:
         argv = ["--hicache-storage-backend", self.backend]
-        if storage.text is not None:
-            argv += ["--hicache-storage-backend-extra-config", storage.text]
+        if storage is not None:
+            argv += ["--hicache-storage-backend-extra-config", storage]
         return argv
+
+    def _render_storage_json(
+        self, context: EngineContext, options: SglangOptions, remarks: Remarks
+    ) -> str | None:
+        return storage_json(context, options.storage, remarks)
 
     def _plan_admin_key(
         self, context: EngineContext, options: SglangOptions, remarks: Remarks, files: list[FileSpec]
@@ -524,7 +514,9 @@ class SglangDriver:
 
     def metrics_url(self, context: EngineContext) -> str | None:
         """Returns the URL of /metrics on the engine's first host; ``None`` on the others, which have no metrics."""
-        return None if _node_rank(context, self._read_options(context)) else f"{context.url}/metrics"
+        return (
+            None if _node_rank(context, self._read_options(context, Remarks())) else f"{context.url}/metrics"
+        )
 
     def observe(self, metrics_text: str) -> EngineObservation:
         return metrics.observe(metrics_text)
@@ -563,8 +555,8 @@ class SglangDriver:
 
         If SGLang has an admin key, it wants that for these requests too.
         """
-        options = self._read_options(context)
-        has = self._decide_tiers(context, options)
+        options = self._read_options(context, Remarks())
+        has = self._decide_tiers(context, options, Remarks())
         takes_patched_key = self._gets_key_patch(context, options) and not _has_operators_admin_key(context)
         has_drawn_key = takes_patched_key or (context.l3_switch and has.l3)
         key = admin_key_file(context).path if has_drawn_key else None
@@ -575,8 +567,8 @@ class SglangDriver:
 
         Raises ``ValueError`` if the engine has no L3 or no ``l3_switch``.
         """
-        options = self._read_options(context)
-        if not self._decide_tiers(context, options).l3:
+        options = self._read_options(context, Remarks())
+        if not self._decide_tiers(context, options, Remarks()).l3:
             raise ValueError("it has no L3")
         if not context.l3_switch:
             raise ValueError(
@@ -584,7 +576,7 @@ class SglangDriver:
             )
         key = admin_key_file(context).path
         if on:
-            return (attach_call(key, self.backend, self._render_storage_json(context, options).text),)
+            return (attach_call(key, self.backend, self._render_storage_json(context, options, Remarks())),)
         return (detach_call(key),)
 
 

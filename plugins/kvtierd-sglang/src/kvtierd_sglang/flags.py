@@ -14,7 +14,7 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from kvtierd.plugin_api import EngineProfile, Note, Refusal
+from kvtierd.plugin_api import EngineProfile, Remarks
 from kvtierd.quantities import parse_duration
 
 _NAME: Final = re.compile(r"[a-z][a-z0-9]*(-[a-z0-9]+)*")
@@ -80,8 +80,6 @@ class SglangOptions:
     l3: bool | None
     ready_deadline_seconds: float
     drain_seconds: float
-    refusals: tuple[Refusal, ...]
-    notes: tuple[Note, ...] = ()
 
     def number(self, *names: str, default: int = 1) -> int:
         """Returns the first of these flags' values that is a positive integer, also as text, or else the default."""
@@ -106,14 +104,13 @@ class SglangOptions:
         """Whether the radix cache is turned off."""
         return _find_l1_off_flag(self.flags) is not None
 
-    def translated_for(self, profile: EngineProfile) -> SglangOptions:
-        """Returns the options with replacements for the switches that this SGLang has removed, and a note for each.
+    def translated_for(self, profile: EngineProfile, remarks: Remarks) -> SglangOptions:
+        """Returns the options with replacements for the switches that this SGLang has removed, and notes each.
 
         A switch that is off or has no replacement is dropped. ``enable-dp-attention`` turns the data-parallel size into
         ``attn-dp-size``, unless that is above 1 already.
         """
         flags = dict(self.flags)
-        notes = list[Note]()
         for name in (_DP_ATTENTION, *_REPLACED_SWITCHES):
             # has() is None if the profile cannot tell; only a switch that is known to be gone is translated.
             if not isinstance(flags.get(name), bool) or profile.has(name) is not False:
@@ -129,8 +126,8 @@ class SglangOptions:
             flags |= instead
             written = " ".join(text for key, value in instead.items() for text in render_flag(key, value))
             text = f"args: this SGLang has no {name}: {written or 'nothing'} stands in its place"
-            notes.append(Note(code="engine.arg-renamed", message=text))
-        return dataclasses.replace(self, flags=flags, notes=tuple(notes))
+            remarks.note("engine.arg-renamed", text)
+        return dataclasses.replace(self, flags=flags)
 
     def arguments(self) -> list[str]:
         """Returns the operator's flags as command-line words."""
@@ -159,15 +156,12 @@ def _format_value(value: Any) -> str:
 
 
 class _ArgsReader:
-    def __init__(self, ready_deadline_seconds: float, drain_seconds: float) -> None:
-        self.refusals: list[Refusal] = []
+    def __init__(self, remarks: Remarks, ready_deadline_seconds: float, drain_seconds: float) -> None:
+        self.refuse = remarks.refuse
         self.flags: dict[str, Any] = {}
         self.storage: dict[str, Any] = {}
         self.switches: dict[str, bool] = {}
         self.durations = {"ready-deadline": ready_deadline_seconds, "drain": drain_seconds}
-
-    def refuse(self, code: str, message: str, hint: str) -> None:
-        self.refusals.append(Refusal(code=code, message=message, hint=hint))
 
     def read(self, args: Mapping[str, Any]) -> None:
         """Sorts the args into flags, storage options, switches and durations, and records a refusal for each wrong one."""
@@ -276,10 +270,7 @@ def _find_managed_flag(name: str) -> str | None:
     """Returns the flag of ``MANAGED_FLAGS`` that this name is or abbreviates, or ``None``."""
     if name in MANAGED_FLAGS:
         return name
-    for flag in MANAGED_FLAGS:
-        if _is_abbreviation(name, flag):
-            return flag
-    return None
+    return next((flag for flag in MANAGED_FLAGS if _is_abbreviation(name, flag)), None)
 
 
 def _is_abbreviation(name: str, flag: str) -> bool:
@@ -292,13 +283,13 @@ _WHOLE_FLAGS: Final = frozenset({"model", "hicache-storage-backend", "ssl-keyfil
 
 
 def read_options(
-    args: Mapping[str, Any], *, ready_deadline_seconds: float, drain_seconds: float
+    args: Mapping[str, Any], remarks: Remarks, *, ready_deadline_seconds: float, drain_seconds: float
 ) -> SglangOptions:
-    """Parses ``args``. What is wrong is in the result's ``refusals``, and the rest is usable for showing a plan.
+    """Parses ``args``. What is wrong is refused in ``remarks``, and the rest is usable for showing a plan.
 
     The two durations are defaults, which ``ready-deadline`` and ``drain`` in ``args`` override.
     """
-    reader = _ArgsReader(ready_deadline_seconds, drain_seconds)
+    reader = _ArgsReader(remarks, ready_deadline_seconds, drain_seconds)
     reader.read(args)
     return SglangOptions(
         flags=reader.flags,
@@ -307,5 +298,4 @@ def read_options(
         l3=reader.switches.get("l3"),
         ready_deadline_seconds=reader.durations["ready-deadline"],
         drain_seconds=reader.durations["drain"],
-        refusals=tuple(reader.refusals),
     )

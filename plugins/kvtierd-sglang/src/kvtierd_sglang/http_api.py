@@ -112,8 +112,7 @@ def flush_calls(
     paths = [f"/flush_cache?timeout={FLUSH_WAIT_SECONDS}"] if flushes else []
     if "L3" in tiers:
         paths.append("/hicache/storage-backend/clear")
-    calls = [HttpCall(path=path, bearer_file=bearer_file) for path in paths]
-    return tuple(calls)
+    return tuple(HttpCall(path=path, bearer_file=bearer_file) for path in paths)
 
 
 def _parse_json_object(body: bytes) -> Mapping[str, Any]:

@@ -10,6 +10,7 @@ from kvtierd.plugin_api import (
     EngineCommand,
     EngineProfile,
     ImportedEngine,
+    Remarks,
     join_config_file,
     read_engine_line,
 )
@@ -99,7 +100,7 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         args["l2"] = "on"  # it keeps its L2 even if it gets no pool
     # The pool's keys are moved out of `storage`; what remains goes back into the engine's args below.
     memcache = {name: str(storage.pop(key)) for key, name in _POOL_KEYS.items() if key in storage}
-    checked = read_options(args, ready_deadline_seconds=1, drain_seconds=1)
+    checked = read_options(args, Remarks(), ready_deadline_seconds=1, drain_seconds=1)
     workers = max(1, count_ranks(checked) // checked.number("nnodes"))
     device_indexes = card_indexes(checked, workers) if args.keys() & CARD_FLAGS else ()
     for name in CARD_FLAGS:

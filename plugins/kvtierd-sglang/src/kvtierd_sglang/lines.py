@@ -9,7 +9,7 @@ engine's value is the smallest over the ranks.
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvtierd.plugin_api import EngineObservation
 
@@ -22,13 +22,9 @@ LISTENS: Final = "Uvicorn running on "
 _ANSI: Final = re.compile(r"\x1b\[[0-9;:?]*[ -/]*[@-~]")
 _MAX_TOKENS: Final = re.compile(r"max_total_num_tokens=(\d{1,18}),")
 _KV_POOL: Final = re.compile(
-    r"(?P<name>\b[A-Za-z]{1,40} )?KV [Cc]ache (?:is )?allocated\."
+    r"KV [Cc]ache (?:is )?allocated\."
     r"(?: dtype: [\w.]+,)? #tokens: (?P<tokens>\d{1,18}), "
     r"(?:KV size: (?P<kv>\d{1,9}(?:\.\d+)?) GB|K size: (?P<k>\d{1,9}(?:\.\d+)?) GB, V size: (?P<v>\d{1,9}(?:\.\d+)?) GB)"
-)
-_HOST_POOL: Final = re.compile(
-    r"Allocating (?P<name>[\w -]{1,80}?) ?hierarchical KV host pool: (?P<tokens>\d{1,18}) tokens, "
-    r"(?P<size>\d{1,9}(?:\.\d+)?) GB host memory"
 )
 
 _FAILED_LOAD: Final = re.compile(
@@ -71,55 +67,10 @@ _CLIENT_TEXT: Final = re.compile(r'(?:Receive|Receive OpenAI|Finish): obj=|"even
 _HEADER: Final = re.compile(r"\[\d{4}-\d\d-\d\d [^\]]{8,100}\] ")
 
 
-class KvPool(NamedTuple):
-    """One pool of L1 on one rank. A hybrid model has several; they are kept apart."""
-
-    name: str
-    tokens: int
-    size_bytes: int
-
-
-class HostPool(NamedTuple):
-    """One pool of L2 on one rank."""
-
-    name: str
-    tokens: int
-    size_bytes: int
-
-
 def clean_line(line: str) -> str:
     """Returns the line without colour codes and line ending, cut to 64 Ki characters."""
     text = line[:MAX_LINE_CHARS]
     return (_ANSI.sub("", text) if "\x1b" in text else text).rstrip("\r\n")
-
-
-def parse_kv_pools(line: str) -> tuple[KvPool, ...]:
-    """Returns the L1 pools whose allocation the line reports (GB is 2^30 bytes here)."""
-    return tuple(
-        KvPool(
-            (m["name"] or "").strip(),
-            int(m["tokens"]),
-            _sum_gib_as_bytes(m["kv"]) if m["kv"] else _sum_gib_as_bytes(m["k"], m["v"]),
-        )
-        for m in _KV_POOL.finditer(clean_line(line))
-    )
-
-
-def parse_host_pools(line: str) -> tuple[HostPool, ...]:
-    """Returns the L2 pools whose allocation the line reports (GB is 10^9 bytes here)."""
-    return tuple(
-        HostPool(m["name"].strip(), int(m["tokens"]), round(float(m["size"]) * 1e9))
-        for m in _HOST_POOL.finditer(clean_line(line))
-    )
-
-
-def _sum_gib_as_bytes(*sizes: str) -> int:
-    return round(sum(float(size) for size in sizes) * GIB)
-
-
-def is_ready(line: str) -> bool:
-    """Returns whether the line says that the server takes requests."""
-    return READY in line
 
 
 def read_line(line: str) -> EngineObservation | None:
@@ -142,10 +93,7 @@ def _parse_unfiltered_line(line: str) -> EngineObservation | None:
     if " batch" in line and "#running-req" in line:
         return _parse_batch_record(clean_line(line))
     if "llocated. " in line:
-        pools = parse_kv_pools(line)
-        if len(pools) != 1:
-            return None
-        return EngineObservation(kv_memory_bytes=pools[0].size_bytes, kv_pool_tokens=pools[0].tokens)
+        return _parse_l1_pool(clean_line(line))
     if " failed to retrieve page" in line or " failed for request " in line:
         return _parse_failed_load(clean_line(line))
     # Each fatal message must contain one of these. They are written out for speed: this runs on every log line.
@@ -160,6 +108,16 @@ def _parse_l1_capacity(text: str) -> EngineObservation | None:
     """Returns the smallest ``max_total_num_tokens`` in the line as L1's capacity, or ``None``."""
     tokens = [int(digits) for digits in _MAX_TOKENS.findall(text)]
     return EngineObservation(kv_tokens=min(tokens), l1_capacity_tokens=min(tokens)) if tokens else None
+
+
+def _parse_l1_pool(text: str) -> EngineObservation | None:
+    """Returns the size of the L1 pool that the line reports (GB is 2^30 bytes here); ``None`` for none or several."""
+    pools = list(_KV_POOL.finditer(text))
+    if len(pools) != 1:
+        return None
+    (pool,) = pools
+    size_gib = sum(float(size) for size in pool.group("kv", "k", "v") if size)
+    return EngineObservation(kv_memory_bytes=round(size_gib * GIB), kv_pool_tokens=int(pool["tokens"]))
 
 
 def _parse_batch_record(text: str) -> EngineObservation | None:

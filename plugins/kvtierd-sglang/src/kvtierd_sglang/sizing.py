@@ -7,10 +7,9 @@ Releases before 0.5.23 sized every pool of a hybrid model with the whole figure 
 
 from __future__ import annotations
 
-import dataclasses
 from typing import Final
 
-from kvtierd.plugin_api import EngineContext, ModelCache, Note, Refusal, version_of
+from kvtierd.plugin_api import EngineContext, ModelCache, Remarks, version_of
 from kvtierd.quantities import GIB, format_size
 from kvtierd_sglang.flags import DATA_FLAGS, PIPELINE_FLAGS, TENSOR_FLAGS, SglangOptions
 
@@ -41,63 +40,46 @@ def count_ranks(options: SglangOptions) -> int:
     return ranks if options.is_on("enable-dp-attention") else ranks * options.number(*DATA_FLAGS)
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class L2Size:
-    """``--hicache-size`` for each rank (``None``: SGLang's own choice), with notes and refusals."""
+def size_l2(context: EngineContext, options: SglangOptions, ranks_here: int, remarks: Remarks) -> int | None:
+    """Returns ``--hicache-size``: the engine's L2 budget divided among its ranks on this host, rounded down to whole GB.
 
-    per_rank_gb: int | None
-    notes: tuple[Note, ...] = ()
-    refusals: tuple[Refusal, ...] = ()
-
-
-def size_l2(context: EngineContext, options: SglangOptions, ranks_here: int) -> L2Size:
-    """Divides the engine's L2 budget among its ranks on this host, rounded down to whole GB.
-
-    Without a budget, the result has no size. It has a refusal for DeepSeek-V4, for a budget below 1 GB a rank, or
-    if L2, the pool and the reserve exceed the host's memory.
+    Without a budget it returns ``None``, and SGLang chooses. It refuses DeepSeek-V4, a budget below 1 GB a rank, and
+    one with which L2, the pool and the reserve exceed the host's memory.
     """
     budget_bytes = context.l2_bytes
     has_ratio = "hicache-ratio" in options.flags
     if budget_bytes is None:
-        return L2Size(None, notes=() if has_ratio else (_unbounded_l2_note(context),))
-    notes = []
-    if rejection := describe_size_rejection(context.model_cache):
-        hint = "remove l2 and write args.hicache-ratio: L2 becomes that many times L1"
-        if context.model_cache.family == DEEPSEEK_V4:
-            return L2Size(
-                None, refusals=(Refusal(code="engine.l2-unsupported", message=rejection, hint=hint),)
-            )
-        notes.append(Note(code="engine.l2-unsupported", message=f"{rejection}. If this is one, {hint}"))
-    elif has_ratio:
-        notes.append(
-            Note(code="engine.l2-twice", message="SGLang ignores hicache-ratio, since l2 gives a size")
-        )
+        if not has_ratio:
+            _note_unbounded_l2(context, remarks)
+        return None
+    rejection = describe_size_rejection(context.model_cache)
+    ratio_hint = "remove l2 and write args.hicache-ratio: L2 becomes that many times L1"
+    if rejection and context.model_cache.family == DEEPSEEK_V4:
+        remarks.refuse("engine.l2-unsupported", rejection, ratio_hint)
+        return None
     copies = l2_copies(context.version, hybrid=bool(context.model_cache.is_hybrid))
     doubled = copies == 2
     per_rank_gb = budget_bytes // (ranks_here * copies * GB)
     ranks = f"{ranks_here} rank{'' if ranks_here == 1 else 's'}"
     twice = " x 2 pools of a hybrid model" if doubled else ""
     if per_rank_gb == 0:
-        return L2Size(
-            None,
-            refusals=(
-                Refusal(
-                    code="engine.l2-too-small",
-                    message=f"l2 = {format_size(budget_bytes)} over {ranks}{twice} is less than 1 GB each,"
-                    " SGLang's smallest --hicache-size",
-                    hint=f'write at least l2 = "{ranks_here * copies}GB", or leave l2 out',
-                ),
-            ),
+        remarks.refuse(
+            "engine.l2-too-small",
+            f"l2 = {format_size(budget_bytes)} over {ranks}{twice} is less than 1 GB each,"
+            " SGLang's smallest --hicache-size",
+            f'write at least l2 = "{ranks_here * copies}GB", or leave l2 out',
         )
+        return None
+    if rejection:
+        remarks.note("engine.l2-unsupported", f"{rejection}. If this is one, {ratio_hint}")
+    elif has_ratio:
+        remarks.note("engine.l2-twice", "SGLang ignores hicache-ratio, since l2 gives a size")
     taken_bytes = per_rank_gb * copies * ranks_here * GB
-    notes += [
-        Note(
-            code="engine.l2-size",
-            message=f"l2: {format_size(budget_bytes)} / {ranks}{' / 2' if doubled else ''} = --hicache-size {per_rank_gb}"
-            f" (GB of 10^9 bytes, for each rank): {per_rank_gb} GB x {ranks}{twice} = {format_size(taken_bytes)}",
-        )
-    ]
-    refusals: list[Refusal] = []
+    remarks.note(
+        "engine.l2-size",
+        f"l2: {format_size(budget_bytes)} / {ranks}{' / 2' if doubled else ''} = --hicache-size {per_rank_gb}"
+        f" (GB of 10^9 bytes, for each rank): {per_rank_gb} GB x {ranks}{twice} = {format_size(taken_bytes)}",
+    )
     needed_bytes = taken_bytes + context.pool.capacity_bytes + RESERVE_BYTES
     inventory = context.inventory
     sum_text = (
@@ -105,26 +87,18 @@ def size_l2(context: EngineContext, options: SglangOptions, ranks_here: int) -> 
         f" that SGLang keeps back = {format_size(needed_bytes)}"
     )
     if needed_bytes > inventory.memory_total_bytes:
-        refusals.append(
-            Refusal(
-                code="engine.l2-too-big",
-                message=f"{sum_text}, but the host has {format_size(inventory.memory_total_bytes)}",
-                hint="lower l2, or [pool] dram",
-            )
-        )
+        text = f"{sum_text}, but the host has {format_size(inventory.memory_total_bytes)}"
+        remarks.refuse("engine.l2-too-big", text, "lower l2, or [pool] dram")
     elif needed_bytes > inventory.memory_available_bytes:
         text = f"{sum_text}, but {format_size(inventory.memory_available_bytes)} are available now"
-        notes.append(Note(code="engine.l2-memory-now", message=f"l2: {text} (less what runs of this plan)"))
-    return L2Size(per_rank_gb, notes=tuple(notes), refusals=tuple(refusals))
+        remarks.note("engine.l2-memory-now", f"l2: {text} (less what runs of this plan)")
+    return per_rank_gb
 
 
-def _unbounded_l2_note(context: EngineContext) -> Note:
-    return Note(
-        code="engine.l2-unbounded",
-        message="no l2 budget: SGLang sizes L2 by itself, as twice L1 but at most 80 % of the host's free memory;"
-        + (
-            " write args.hicache-ratio to bound it"
-            if context.model_cache.kind == "compressed"
-            else ' write l2 = "64GiB" in [[engine]] to bound it'
-        ),
+def _note_unbounded_l2(context: EngineContext, remarks: Remarks) -> None:
+    bound = "args.hicache-ratio" if context.model_cache.kind == "compressed" else 'l2 = "64GiB" in [[engine]]'
+    remarks.note(
+        "engine.l2-unbounded",
+        "no l2 budget: SGLang sizes L2 by itself, as twice L1 but at most 80 % of the host's free memory;"
+        f" write {bound} to bound it",
     )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import json
 from collections.abc import Mapping
 from typing import Any, Final
@@ -16,8 +15,7 @@ from kvtierd.plugin_api import (
     FileSpec,
     HttpCall,
     MmcVersion,
-    Note,
-    Refusal,
+    Remarks,
     SglangMetaConf,
     SglangStorageConf,
     check_sglang_storage,
@@ -26,6 +24,7 @@ from kvtierd.plugin_api import (
     resolve_version,
     uses_hcom,
 )
+from kvtierd_sglang.flags import EXTRA_CONFIG
 from kvtierd_sglang.key_patch import KEY_FILE
 
 BACKEND: Final = "npu_memcache"
@@ -37,33 +36,25 @@ PREFETCH_THRESHOLD_TOKENS: Final = 1
 """Prompts from this length on are looked up in L3; SGLang's own default is 256 and leaves short prefixes out."""
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class RenderedStorage:
-    """Rendered configuration, or the refusals that prevented it."""
-
-    text: str | None
-    notes: tuple[Note, ...] = ()
-    refusals: tuple[Refusal, ...] = ()
-
-
-def memcache_version(context: EngineContext) -> tuple[MmcVersion, tuple[Note, ...]]:
-    """Returns the MemCache release in the engine's interpreter; if that is unknown, the newest known one and a note."""
+def memcache_version(context: EngineContext, remarks: Remarks) -> MmcVersion:
+    """Returns the MemCache release in the engine's interpreter; if that is unknown, the newest known one, with a note."""
     install = context.inventory.install_in(context.python)
     installed = install.memcache_version if install else None
     newest = KNOWN_VERSIONS[-1]
     if installed is None:
         where = "in the image" if context.runner == "docker" else f"in {context.python}"
         text = f"the version of MemCache {where} is not known; its JSON is written for {newest}"
-        return newest, (Note(code="engine.memcache-version", message=text),)
+        remarks.note("engine.memcache-version", text)
+        return newest
     try:
-        return resolve_version(installed), ()
+        return resolve_version(installed)
     except ConfError as error:
-        text = f"{error.message}; SGLang's JSON is written for {newest}"
-        return newest, (Note(code="engine.memcache-version", message=text),)
+        remarks.note("engine.memcache-version", f"{error.message}; SGLang's JSON is written for {newest}")
+        return newest
 
 
-def storage_json(context: EngineContext, extra: Mapping[str, Any]) -> RenderedStorage:
-    """Renders the value of ``--hicache-storage-backend-extra-config``, or returns the refusals that prevent that.
+def storage_json(context: EngineContext, extra: Mapping[str, Any], remarks: Remarks) -> str | None:
+    """Renders the value of ``--hicache-storage-backend-extra-config``, or returns ``None`` after a refusal.
 
     MemCache's own TLS and invalid options are refused, and a key that SGLang would ignore is left out with a note. The
     identity's mark is appended to ``extra_backend_tag``.
@@ -74,60 +65,46 @@ def storage_json(context: EngineContext, extra: Mapping[str, Any]) -> RenderedSt
     Args:
         context: The engine, with the pool of its node.
         extra: The operator's own keys: SGLang's (prefetch_threshold, ...) or further ones of LocalConfig.
+        remarks: Takes the notes and refusals.
     """
-    version, notes = memcache_version(context)
+    version = memcache_version(context, remarks)
     extra_keys = dict(extra)
     for problem in check_sglang_storage(json.dumps(extra_keys, default=str).encode(), version):
         if problem.code in IGNORED_KEY_CODES and problem.key in extra_keys:
             del extra_keys[problem.key]
-            text = f"args: hicache-storage-backend-extra-config: {problem.message}; {problem.hint}"
-            notes += (Note(code=f"conf.{problem.code}", message=text),)
+            remarks.note(f"conf.{problem.code}", f"args: {EXTRA_CONFIG}: {problem.message}; {problem.hint}")
     threshold = extra_keys.pop("prefetch_threshold", PREFETCH_THRESHOLD_TOKENS)
     # Every key begins with the tag, and has no model besides. The operator's own tag still keeps engines apart.
     extra_keys["extra_backend_tag"] = f"{extra_keys.get('extra_backend_tag', '')}{IDENTITY_MARK}"
     if context.local_conf.extra.get("ock.mmc.tls.enable") == "true":
-        return RenderedStorage(
-            None,
-            notes,
-            (
-                Refusal(
-                    code="engine.memcache-tls",
-                    message="[meta] tls = true: kvtierd writes no TLS keys into SGLang's JSON, so it cannot join the pool",
-                    hint='write [meta] endpoint = "relay": then traffic between nodes is encrypted by the endpoints',
-                ),
-            ),
+        remarks.refuse(
+            "engine.memcache-tls",
+            "[meta] tls = true: kvtierd writes no TLS keys into SGLang's JSON, so it cannot join the pool",
+            'write [meta] endpoint = "relay": then traffic between nodes is encrypted by the endpoints',
         )
+        return None
     try:
         base = SglangStorageConf.from_local(context.local_conf)
         fields = base.model_dump(exclude={"extra"})
         if not uses_hcom(context.local_conf.protocol):
             fields["hcom_url"] = None
         conf = SglangStorageConf(**(fields | {"prefetch_threshold": threshold, "extra": extra_keys}))
-        return RenderedStorage(render_sglang_storage(conf, version, a3=context.series == "A3"), notes)
+        return render_sglang_storage(conf, version, a3=context.series == "A3")
     except ConfError as error:
-        return RenderedStorage(
-            None, notes, (_extra_config_refusal(error.stable_code, error.message, error.hint),)
-        )
+        remarks.refuse(error.stable_code, f"args: {EXTRA_CONFIG}: {error.message}", error.hint)
     except ValueError as error:  # pydantic: a value of the wrong type
-        error_lines = str(error).splitlines()
+        details = "; ".join(str(error).splitlines()[1:3]).strip()
         hint = "numbers without quotes, sizes as text"
-        return RenderedStorage(
-            None,
-            notes,
-            (_extra_config_refusal("conf.wrong-type", "; ".join(error_lines[1:3]).strip(), hint),),
-        )
+        remarks.refuse("conf.wrong-type", f"args: {EXTRA_CONFIG}: {details}", hint)
+    return None
 
 
-def _extra_config_refusal(code: str, message: str, hint: str) -> Refusal:
-    return Refusal(code=code, message=f"args: hicache-storage-backend-extra-config: {message}", hint=hint)
-
-
-def metaservice_file(context: EngineContext) -> tuple[FileSpec | None, tuple[Refusal, ...]]:
-    """Returns SGLang's form of the MetaService's conf, with the addresses that engines use, or ``None`` and a refusal.
+def metaservice_file(context: EngineContext, remarks: Remarks) -> FileSpec | None:
+    """Returns SGLang's form of the MetaService's conf, with the addresses that engines use, or ``None`` after a refusal.
 
     kvtierd runs the MetaService itself; the file is for the operator's tools and agrees with it.
     """
-    version, _ = memcache_version(context)
+    version = memcache_version(context, Remarks())  # storage_json has added its note
     conf = SglangMetaConf.from_meta(context.meta_conf).model_copy(
         update={
             "meta_service_url": context.meta_service_url,
@@ -138,10 +115,9 @@ def metaservice_file(context: EngineContext) -> tuple[FileSpec | None, tuple[Ref
         # Only tools read it, so an address beyond loopback is no exposure.
         text = render_sglang_meta(conf, version, allow_exposed=True)
     except ConfError as error:
-        return None, (
-            Refusal(code=error.stable_code, message=f"{META_FILE}: {error.message}", hint=error.hint),
-        )
-    return FileSpec(path=f"{context.work_dir}/{META_FILE}", content=text), ()
+        remarks.refuse(error.stable_code, f"{META_FILE}: {error.message}", error.hint)
+        return None
+    return FileSpec(path=f"{context.work_dir}/{META_FILE}", content=text)
 
 
 def admin_key_file(context: EngineContext) -> FileSpec:
