@@ -8,7 +8,7 @@ from typing import Any
 from aiohttp.test_utils import TestClient, TestServer
 from kvtierd_refengine.app import EngineServer
 from kvtierd_refengine.l3store import BlockStore
-from kvtierd_refengine.options import options
+from kvtierd_refengine.options import parse_command_line
 from prometheus_client.parser import text_string_to_metric_families
 
 from kvtierd.base.http import http_request
@@ -41,7 +41,8 @@ async def reference_engine() -> dict[str, Any]:
     """With a pool that takes everything."""
     pool = mock_of(BlockStore)
     pool.open.return_value = pool.register.return_value = pool.close.return_value = 0
-    engine = EngineServer(options(preset="tiny", block_size=16, max_model_len=256, l1=2 * 1024**2), pool)
+    options = parse_command_line(["--preset=tiny", "--block-size=16", "--max-model-len=256", "--l1=2MiB"])
+    engine = EngineServer(options, pool)
     async with TestClient(TestServer(engine.app)) as client:
         await engine.load()
         try:

@@ -10,13 +10,7 @@ from typing import Any
 
 import pluggy
 import pytest
-from kvtierd_refengine.options import (
-    OPTIONS,
-    EngineOptions,
-    arguments_from,
-    options,
-    parse_command_line,
-)
+from kvtierd_refengine.options import OPTIONS, EngineOptions, parse_command_line
 from kvtierd_refengine.plugin import RefengineDriver
 from kvtierd_refengine.stats import _TTFT_BUCKETS, EngineStats, Load, PromptTokens
 from prometheus_client import generate_latest
@@ -143,10 +137,12 @@ def test_metrics_url(host: str, url: str) -> None:
 
 def test_every_default_is_valid_and_every_field_has_an_option() -> None:
     assert {option.field for option in OPTIONS} == set(EngineOptions.__dataclass_fields__)
-    assert parse_command_line([]) == options()
-    argv, problems = arguments_from({o.name: o.default for o in OPTIONS if not o.managed})
-    assert problems == []
-    assert parse_command_line(argv) == options()
+    defaults = {o.name: o.default for o in OPTIONS if not o.managed}
+    launch = DRIVER.launch(context(args=defaults))
+    assert launch.refusals == ()
+    words = launch.argv[launch.argv.index("--preset") :]
+    assert len(words) == 2 * len(defaults)
+    assert parse_command_line(words) == parse_command_line([])
 
 
 def test_reads_its_own_engine() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -12,7 +13,7 @@ import pytest
 from aiohttp import ClientResponse, web
 from aiohttp.test_utils import TestClient, TestServer
 from kvtierd_refengine.app import EngineServer
-from kvtierd_refengine.options import options
+from kvtierd_refengine.options import parse_command_line
 from refengine_fakes import FakeStore
 
 from tests.support.waiting import until
@@ -50,7 +51,7 @@ class Lab:
 
 @asynccontextmanager
 async def running(store: FakeStore | None = None, *, load: bool = True, **changes: Any) -> AsyncIterator[Lab]:
-    server = EngineServer(options(**(SMALL | changes)), store)
+    server = EngineServer(dataclasses.replace(parse_command_line([]), **(SMALL | changes)), store)
     test_server = TestServer(server.app)
     await test_server.start_server()  # with handler_cancellation, as in production
     async with TestClient(test_server) as client:

@@ -44,19 +44,17 @@ class Attachment:
         deadline_seconds: float,
         on_change: Callable[[AttachState], None] = lambda _state: None,
         first_retry_seconds: float = _FIRST_RETRY_SECONDS,
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._store = store
         self._spans = spans
         self._deadline_seconds = deadline_seconds
         self._on_change = on_change
         self._first_retry_seconds = first_retry_seconds
-        self._clock = clock
         self._lock = threading.Lock()
         self._closing = threading.Event()
         self._settled = threading.Event()
         self._state = AttachState.ATTACHING
-        self._attempt_started_at = clock()
+        self._attempt_started_at = time.monotonic()
         self._threads: list[threading.Thread] = []
         self.problem = ""
 
@@ -64,7 +62,7 @@ class Attachment:
     def state(self) -> AttachState:
         """The client's current state. ``hung`` is an attempt past its deadline, and may still become ``attached``."""
         with self._lock:
-            late = self._clock() - self._attempt_started_at > self._deadline_seconds
+            late = time.monotonic() - self._attempt_started_at > self._deadline_seconds
             return AttachState.HUNG if self._state == AttachState.ATTACHING and late else self._state
 
     def start(self) -> None:
@@ -115,7 +113,7 @@ class Attachment:
                 # close() may have run since the loop's test; its CLOSED must not be overwritten.
                 if self._closing.is_set():
                     return
-                self._attempt_started_at = self._clock()
+                self._attempt_started_at = time.monotonic()
                 self._state = AttachState.ATTACHING
             problem, may_retry = self._try_attach()
             with self._lock:
@@ -127,7 +125,7 @@ class Attachment:
                 else:
                     self._state = AttachState.ATTACHED
                 self.problem = problem
-                took_seconds = self._clock() - self._attempt_started_at
+                took_seconds = time.monotonic() - self._attempt_started_at
             if closed_meanwhile:
                 # close() ran during the attempt, saw no attached client and closed nothing, so that is done here.
                 if not problem:

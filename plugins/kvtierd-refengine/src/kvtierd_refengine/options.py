@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-import difflib
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from kvtierd.quantities import MIB, parse_duration, parse_size
@@ -176,7 +175,6 @@ OPTIONS: Final[tuple[Option, ...]] = (
     ),
     Option("drain", _make_duration_parser(0, 600), "10s", "how long SIGTERM waits for running requests"),
 )
-_BY_FIELD: Final = {option.field: option for option in OPTIONS}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -207,76 +205,6 @@ class EngineOptions:
     l3_save_queue: int
     stats_interval: float
     drain: float
-
-
-def options(**changes: Any) -> EngineOptions:
-    """Returns the default options with some fields replaced; for tests and embedding.
-
-    The new values are neither parsed nor checked: give sizes in bytes and durations in seconds.
-    """
-    values = {option.field: option.parse(option.default) for option in OPTIONS}
-    return EngineOptions(**(values | changes))
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class ArgProblem:
-    """Why one entry of ``[[engine]] args`` is refused."""
-
-    code: str
-    message: str
-    hint: str
-
-
-def arguments_from(args: Mapping[str, Any]) -> tuple[list[str], list[ArgProblem]]:
-    """Returns the command-line words for ``[[engine]] args``, and the problems of the entries left out.
-
-    Unknown, repeated, managed and invalid entries are left out. A boolean becomes "on" or "off". Dashes and underscores
-    are alike.
-    """
-    argv: list[str] = []
-    problems: list[ArgProblem] = []
-    spellings: dict[str, str] = {}
-    for written, value in args.items():
-        field = written.replace("-", "_")
-        option = _BY_FIELD.get(field)
-        if option is None:
-            problems.append(_unknown_arg_problem(written))
-        elif field in spellings:
-            problems.append(
-                ArgProblem(
-                    "engine.arg-twice", f"args name {written!r} and {spellings[field]!r}", "keep one of them"
-                )
-            )
-        elif option.managed:
-            hint = "set host, port, model or l3_switch of the engine instead"
-            problems.append(
-                ArgProblem("engine.arg-ours", f"args may not set {written!r}: kvtierd does", hint)
-            )
-        else:
-            try:
-                option.parse(value)
-            except ValueError as error:
-                problems.append(
-                    ArgProblem(
-                        "engine.arg-value",
-                        f"args.{written}: {error}",
-                        f"correct it, or leave it out for the default {option.default}",
-                    )
-                )
-            else:
-                text = str(value)
-                if isinstance(value, bool):
-                    text = "on" if value else "off"
-                argv += [f"--{option.name}", text]
-        spellings[field] = written
-    return argv, problems
-
-
-def _unknown_arg_problem(written: str) -> ArgProblem:
-    names = [option.name for option in OPTIONS if not option.managed]
-    nearest = difflib.get_close_matches(written.replace("_", "-"), names, n=1, cutoff=0.5)
-    hint = f"did you mean {nearest[0]!r}?" if nearest else f"known: {', '.join(names)}"
-    return ArgProblem("engine.arg-unknown", f"refengine has no argument {written!r}", hint)
 
 
 def parse_command_line(argv: Sequence[str]) -> EngineOptions:

@@ -6,10 +6,11 @@ and a driver that turns a context into a launch and a scrape into an observation
 
 from __future__ import annotations
 
+import difflib
 import json
 import re
 from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from typing import Final
 
 from kvtierd.plugin_api import (
     API_VERSION,
@@ -22,10 +23,9 @@ from kvtierd.plugin_api import (
     HttpCall,
     HttpProbe,
     KvInputs,
-    Note,
     ProfileSource,
     Readiness,
-    Refusal,
+    Remarks,
     RestartPolicy,
     StopPolicy,
     Tier,
@@ -35,12 +35,13 @@ from kvtierd.plugin_api import (
     read_samples,
 )
 from kvtierd_refengine import NOTICE
-from kvtierd_refengine.options import FATAL_PREFIX, OPTIONS, arguments_from
+from kvtierd_refengine.options import FATAL_PREFIX, OPTIONS
 
 # L3 may take its whole init deadline (10 s by default) before the engine serves without it.
 _READY_DEADLINE_SECONDS: Final = 60.0
 # After the drain: aborting what still runs, and closing the MemCache client (5 s at most).
 _EXIT_SECONDS: Final = 10.0
+_OPTIONS_BY_NAME: Final = {option.name: option for option in OPTIONS}
 _LIBRARY_PATH: Final = "LD_LIBRARY_PATH"
 _FAILED_LOADS: Final = "refengine:l3_failed_loads_total"
 _FAILED_REQUESTS: Final = "refengine:failed_requests_total"
@@ -70,8 +71,8 @@ class RefengineDriver:
 
     def launch(self, context: EngineContext) -> EngineLaunch:
         """Returns the engine's command, environment and policies. Unknown and wrong ``args`` become refusals."""
-        args = _args_with_default_l3(context)
-        argv, problems = arguments_from(args)
+        remarks = Remarks()
+        argv = _render_args(context, remarks)
         uses_l3 = _uses_l3(argv)
         env = dict(ENGINE_BASE_ENV)
         if uses_l3:
@@ -80,10 +81,10 @@ class RefengineDriver:
         if uses_l3 and _LIBRARY_PATH in context.env and _LIBRARY_PATH in context.memcache_env:
             # The operator's own libraries must not hide MemCache's.
             env[_LIBRARY_PATH] = f"{context.memcache_env[_LIBRARY_PATH]}:{context.env[_LIBRARY_PATH]}"
-        notes = [Note(code="engine.reference", message=NOTICE)]
+        remarks.note("engine.reference", NOTICE)
         if context.devices:
             text = "the reference engine computes on the CPU and leaves its devices alone"
-            notes.append(Note(code="engine.devices-unused", message=text))
+            remarks.note("engine.devices-unused", text)
         # Without a directory the weights come from the seed, which the engine's own keys have, like all its options.
         weights = (context.model,) if context.model.startswith("/") else ()
         return EngineLaunch(
@@ -112,8 +113,8 @@ class RefengineDriver:
             ),
             restart=RestartPolicy(fatal_patterns=(FATAL_PREFIX,)),
             stop=StopPolicy(timeout_seconds=max(_drain_seconds(argv), _drain_seconds(())) + _EXIT_SECONDS),
-            notes=tuple(notes),
-            refusals=tuple(Refusal(code=p.code, message=p.message, hint=p.hint) for p in problems),
+            notes=tuple(remarks.notes),
+            refusals=tuple(remarks.refusals),
         )
 
     def metrics_url(self, context: EngineContext) -> str | None:
@@ -229,7 +230,7 @@ class RefengineDriver:
 
         The request works under load: running requests recompute their prompts.
         """
-        if not _uses_l3(arguments_from(_args_with_default_l3(context))[0]):
+        if not _uses_l3(_render_args(context, Remarks())):
             raise ValueError("it has no L3")
         if not context.l3_switch:
             raise ValueError("it was not asked for: l3_switch = true in [[engine]], at the next start")
@@ -242,16 +243,54 @@ def kvtierd_engine_drivers() -> Sequence[EngineDriver]:
     return [RefengineDriver()]
 
 
-def _args_with_default_l3(context: EngineContext) -> dict[str, Any]:
-    """Returns ``args`` with L3 on where there is a pool and the operator has not chosen."""
+def _render_args(context: EngineContext, remarks: Remarks) -> list[str]:
+    """Returns the command-line words for ``args``, with L3 on where there is a pool and the operator has not chosen.
+
+    Unknown, repeated, managed and invalid entries are refused and left out. A boolean becomes "on" or "off". Dashes and
+    underscores are alike.
+    """
     args = dict(context.args)
-    if "l3" not in args and context.local_conf_path:
-        args["l3"] = "on"
-    return args
+    if context.local_conf_path:
+        args.setdefault("l3", "on")
+    argv: list[str] = []
+    spellings: dict[str, str] = {}
+    for written, value in args.items():
+        name = written.replace("_", "-")
+        option = _OPTIONS_BY_NAME.get(name)
+        if option is None:
+            remarks.refuse(
+                "engine.arg-unknown", f"refengine has no argument {written!r}", _suggest_option(name)
+            )
+        elif name in spellings:
+            remarks.refuse(
+                "engine.arg-twice", f"args name {written!r} and {spellings[name]!r}", "keep one of them"
+            )
+        elif option.managed:
+            hint = "set host, port, model or l3_switch of the engine instead"
+            remarks.refuse("engine.arg-ours", f"args may not set {written!r}: kvtierd does", hint)
+        else:
+            try:
+                option.parse(value)
+            except ValueError as error:
+                hint = f"correct it, or leave it out for the default {option.default}"
+                remarks.refuse("engine.arg-value", f"args.{written}: {error}", hint)
+            else:
+                text = str(value)
+                if isinstance(value, bool):
+                    text = "on" if value else "off"
+                argv += [f"--{name}", text]
+        spellings[name] = written
+    return argv
+
+
+def _suggest_option(unknown_name: str) -> str:
+    names = [option.name for option in OPTIONS if not option.managed]
+    nearest = difflib.get_close_matches(unknown_name, names, n=1, cutoff=0.5)
+    return f"did you mean {nearest[0]!r}?" if nearest else f"known: {', '.join(names)}"
 
 
 def _drain_seconds(argv: Sequence[str]) -> float:
-    option = next(option for option in OPTIONS if option.name == "drain")
+    option = _OPTIONS_BY_NAME["drain"]
     return float(option.parse(argv[argv.index("--drain") + 1] if "--drain" in argv else option.default))
 
 
@@ -292,9 +331,8 @@ def _parse_metrics(text: str) -> tuple[dict[str, float], int | None, int | None]
     The sizes are from vLLM's info metric. Raises ``ValueError`` for a metric that is not finite.
     """
     samples = read_samples(text, _SUMMED_METRICS)
-    for (
-        name
-    ) in _SUMMED_METRICS:  # read_samples leaves out NaN and infinities, which this engine never exports
+    # read_samples leaves out NaN and infinities, which this engine never exports.
+    for name in _SUMMED_METRICS:
         if name not in samples and (f"\n{name} " in f"\n{text}" or f"\n{name}{{" in f"\n{text}"):
             raise ValueError(f"{name} is not a finite number")
     sums = {name: sum(sample.value for sample in series) for name, series in samples.items()}

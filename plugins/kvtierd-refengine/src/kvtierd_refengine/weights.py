@@ -1,9 +1,8 @@
-"""Reads and writes a model's ``model.safetensors``, in float32."""
+"""Reads a model's ``model.safetensors``, in float32."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
 from pathlib import Path
 
 import numpy as np
@@ -27,16 +26,3 @@ def read_tensors(directory: Path) -> dict[str, FloatArray]:
                 entry["shape"]
             )
     return tensors
-
-
-def write_tensors(directory: Path, tensors: Mapping[str, FloatArray]) -> None:
-    """Writes the float32 tensors to ``model.safetensors``, replacing that file and creating its directory if needed."""
-    header = {}
-    data = b""
-    for name, tensor in tensors.items():
-        offsets = [len(data), len(data) + tensor.nbytes]
-        header[name] = {"dtype": "F32", "shape": tensor.shape, "data_offsets": offsets}
-        data += tensor.tobytes()
-    text = json.dumps(header).encode()
-    directory.mkdir(parents=True, exist_ok=True)
-    (directory / FILE).write_bytes(len(text).to_bytes(8, "little") + text + data)
