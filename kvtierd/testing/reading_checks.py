@@ -73,9 +73,9 @@ def _reported_numbers(observation: EngineObservation) -> Iterator[tuple[str, flo
             yield field, value
 
 
-def _reported_values(observation: EngineObservation) -> Iterator[tuple[str, Any]]:
+def _reported_values(observation: EngineObservation | None) -> Iterator[tuple[str, Any]]:
     """Yields (field, value) for each field that is not ``None``, except ``fatal`` and ``paused``."""
-    for field, value in observation:
+    for field, value in observation or ():
         if value is not None and field not in {"fatal", "paused"}:
             yield field, value
 
@@ -96,7 +96,7 @@ def observe_nothing(subject: Subject) -> None:
     """A text without the engine's metrics yields None for every value, never zero."""
     for what, text in itertools.islice(hostile_metrics(), 6):  # the later ones hold engines' metrics
         observation = _call_observe(subject, what, text)
-        figures = dict(_reported_values(observation)) if observation else {}
+        figures = dict(_reported_values(observation))
         expect(not figures, f"observe() of {what} made up {figures}: what is missing is None")
 
 
@@ -123,17 +123,13 @@ def observe_missing(subject: Subject) -> None:
         names = list(dict.fromkeys(_metric_name(line) for line in lines))
         zeros = {_metric_name(line) for line in lines if float(line.rpartition(" ")[2] or "nan") == 0}
         for name in names:
-            its_lines = [line for line in lines if _has_metric_name(line, name)]
-            other_lines = [line for line in lines if not _has_metric_name(line, name)]
+            its_lines = [line for line in lines if _metric_name(line) == name]
+            other_lines = [line for line in lines if _metric_name(line) != name]
             for what, part in (("only", its_lines), ("all but", other_lines)):
                 if any(_metric_name(line) in zeros for line in part):
                     continue
                 observation = _call_observe(subject, f"{what} {name}", "\n".join(part) + "\n")
-                made_up = (
-                    [field for field, value in _reported_values(observation) if value == 0]
-                    if observation
-                    else []
-                )
+                made_up = [field for field, value in _reported_values(observation) if value == 0]
                 expect(
                     not made_up,
                     f"observe() of {what} {name}: {', '.join(made_up)} is 0, but it is not there: say None",
@@ -154,7 +150,7 @@ def observe_progress(subject: Subject) -> None:
         grows = False
         for name in dict.fromkeys(_metric_name(line) for line in lines):
             changed = "".join(
-                f"{_with_larger_value(line) if _has_metric_name(line, name) else line}\n" for line in lines
+                f"{_with_larger_value(line) if _metric_name(line) == name else line}\n" for line in lines
             )
             observation = _call_observe(subject, f"a larger {name}", changed)
             if observation is None or observation.progress == first.progress:
@@ -177,10 +173,6 @@ def _with_larger_value(line: str) -> str:
 
 def _metric_name(line: str) -> str:
     return re.split(r"[{ ]", line)[0]
-
-
-def _has_metric_name(line: str, name: str) -> bool:
-    return _metric_name(line) == name
 
 
 def _call_read_line(subject: Subject, what: str, line: str) -> EngineObservation | None:
@@ -207,12 +199,12 @@ def read_line_half(subject: Subject) -> None:
     """A truncated line yields the same values as the whole line, or none."""
     for line in (*subject.lines, *OUTPUT_LINES):
         whole = _call_read_line(subject, repr(line), line)
-        figures = dict(_reported_values(whole)) if whole else {}
+        figures = dict(_reported_values(whole))
         if whole:
             _expect_values_in_range(f"read_line() of {line!r}", whole)
         for end in range(len(line)):
             observation = _call_read_line(subject, repr(line[:end]), line[:end])
-            for field, value in _reported_values(observation) if observation else ():
+            for field, value in _reported_values(observation):
                 expect(
                     field not in figures or value == figures[field],
                     f"read_line() of half a line, ...{line[max(end - 40, 0) : end]!r}: {field} is {value};"

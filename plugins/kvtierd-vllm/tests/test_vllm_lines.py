@@ -196,7 +196,6 @@ def test_any_fields_in_any_order_say_what_they_say_and_the_rest_is_unknown(
     assert record.used_ratio == said.get("l1_used_ratio")
     assert record.prefix_rate == said.get("l1_window_rate")
     assert record.external_rate == said.get("l3_window_rate")
-    assert record.engine == (0 if start == "Engine 000" else None)
 
 
 def test_a_patched_build_s_label_and_the_external_rate_alone() -> None:

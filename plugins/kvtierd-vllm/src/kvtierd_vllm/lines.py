@@ -47,8 +47,8 @@ _MEMORY: Final = (
     re.compile(rf"enlarge total available memory to {_DECIMAL} ?{_UNIT}"),
 )
 _MEMORY_CPU: Final = re.compile(rf"(?:Explicitly|Auto) set \({_DECIMAL}/{_DECIMAL}\) {_UNIT} for KV cache")
-_ENGINE: Final = re.compile(r"Engine (\d{1,6}): ")
-_AGGREGATED: Final = re.compile(r"\b\d{1,6} Engines Aggregated: ()")
+_ENGINE: Final = re.compile(r"Engine \d{1,6}: ")
+_AGGREGATED: Final = re.compile(r"\b\d{1,6} Engines Aggregated: ")
 # Each starts with a literal, which is fast to search. A patched build adds a hyphen after some labels.
 _RUNNING: Final = re.compile(r"Running-?: (\d{1,9}) reqs\b")
 _WAITING: Final = re.compile(r"Waiting-?: (\d{1,9}) reqs\b")
@@ -81,12 +81,8 @@ class KvSize:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LoggedStats:
-    """vLLM's line every 10 s. Rates are 0 to 1 over about the last 1000 requests, not since the start.
+    """vLLM's line every 10 s. Rates are 0 to 1 over about the last 1000 requests, not since the start."""
 
-    ``engine`` is the data-parallel engine's number; ``None`` for an aggregate or when that part of the line is missing.
-    """
-
-    engine: int | None = None
     running: int | None = None
     waiting: int | None = None
     used_ratio: float | None = None
@@ -95,16 +91,12 @@ class LoggedStats:
 
     def has_values(self) -> bool:
         """Returns whether any figure was readable."""
-        return any(
-            v is not None
-            for v in (self.running, self.waiting, self.used_ratio, self.prefix_rate, self.external_rate)
-        )
+        return self != LoggedStats()
 
 
 def clean_line(line: str) -> str:
     """Returns the line without colour codes, cut to 64 Ki characters."""
-    if len(line) > MAX_LINE_CHARACTERS:
-        line = line[:MAX_LINE_CHARACTERS]
+    line = line[:MAX_LINE_CHARACTERS]
     return _ANSI.sub("", line) if "\x1b" in line else line
 
 
@@ -157,11 +149,11 @@ def parse_stats(text: str) -> LoggedStats | None:
     if " Engines Aggregated: " in text:
         starts = sorted((*starts, *_AGGREGATED.finditer(text)), key=lambda match: match.start())
     if not starts:
-        record = _parse_stats_record(text, None)
+        record = _parse_stats_record(text)
         return record if record.has_values() else None
     end = len(text)
     for start in reversed(starts):
-        record = _parse_stats_record(text[start.end() : end], start[1])
+        record = _parse_stats_record(text[start.end() : end])
         if record.has_values():
             return record
         end = start.start()
@@ -186,10 +178,9 @@ def _is_debug_or_info(text: str) -> bool:
     return record is not None and record.level in {"DEBUG", "INFO"}
 
 
-def _parse_stats_record(text: str, engine: str | None) -> LoggedStats:
-    """Returns the figures in one record, each ``None`` if unreadable. ``engine`` is the engine's number as text."""
+def _parse_stats_record(text: str) -> LoggedStats:
+    """Returns the figures in one record, each ``None`` if unreadable."""
     return LoggedStats(
-        engine=int(engine) if engine else None,
         running=_parse_request_count(_RUNNING.search(text)),
         waiting=_parse_request_count(_WAITING.search(text)),
         used_ratio=_percent_to_ratio(_USAGE.search(text)),

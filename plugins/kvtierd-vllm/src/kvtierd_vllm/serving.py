@@ -93,12 +93,13 @@ class VllmServer:
 
     def served_names(self, model: str, args: Mapping[str, Any]) -> tuple[str, ...]:
         """Returns the model's names in requests. Adapters are not among them."""
-        return _served_names(model, args)
+        names = with_canonical_names(args).get("served-model-name") or model
+        return tuple(map(str, names)) if isinstance(names, list | tuple) else (str(names),)
 
     def generation(self, context: EngineContext) -> HttpCall:
         """Returns a request that generates one token after a short prompt. The caller adds the API key."""
         body = {
-            "model": served_name(context),
+            "model": self.served_names(context.model, context.args)[0],
             "prompt": "kvtierd",
             "max_tokens": 1,
             "temperature": 0,
@@ -285,16 +286,6 @@ def _has_option(context: EngineContext, name: str) -> bool:
         not profile.recorded or profile.version.split(".")[:2] == (context.version or "").split(".")[:2]
     )
     return profile_applies and bool(profile.has(name))
-
-
-def _served_names(model: str, args: Mapping[str, Any]) -> tuple[str, ...]:
-    names = with_canonical_names(args).get("served-model-name") or model
-    return tuple(map(str, names)) if isinstance(names, list | tuple) else (str(names),)
-
-
-def served_name(context: EngineContext) -> str:
-    """Returns the first name under which the engine serves its model."""
-    return _served_names(context.model, context.args)[0]
 
 
 def program_beside(python: str, name: str) -> str:
