@@ -168,7 +168,7 @@ class EngineStats:
             ("refengine:l3_skipping", "1 while the breaker keeps requests away from the pool.", skipping),
         ):
             child = Gauge(name, text, list(self._labels), registry=self.registry).labels(**self._labels)
-            child.set_function(_as_number(read))
+            child.set_function(read)
 
     def prompt_started(self, tokens: PromptTokens) -> None:
         """Counts the cache queries and hits of one prompt."""
@@ -245,7 +245,3 @@ class EngineStats:
             if self._l3_hit_rate:
                 parts.append(f"External prefix cache hit rate: {self._l3_hit_rate.percent:.1f}%")
         return "Engine 000: " + ", ".join(parts)
-
-
-def _as_number(read: Callable[[], bool]) -> Callable[[], float]:
-    return lambda: float(read())

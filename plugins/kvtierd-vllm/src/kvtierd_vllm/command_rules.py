@@ -33,7 +33,7 @@ from kvtierd_vllm.known_failures import (
     find_stage_failure,
 )
 from kvtierd_vllm.schedulers import describe_deadlock
-from kvtierd_vllm.transfer import ROLES
+from kvtierd_vllm.transfer import ROLES, role_of
 
 CVE_FLOOR: Final = (0, 8, 5)  # of vLLM, for CVE-2025-32444 and CVE-2025-29783
 SMALLEST_REUSED_BLOCK: Final = 128
@@ -175,9 +175,7 @@ def _check_loads(line: EngineLine, policy: str) -> Iterator[Outcome]:
     version = line.versions.get("vllm-ascend")
     store = line.store or {}
     is_asynchronous = bool(store.get("load_async") and not store.get("use_layerwise"))
-    role = next(
-        (name for name, kv_role in ROLES.items() if kv_role == line.connectors[0].get("kv_role")), "both"
-    )
+    role = role_of(line.connectors[0])
     # An engine that 0.6.0 has started may have its GuardedAscendStoreConnector, which prevents the deadlock.
     is_guarded = any("Guarded" in str(connector.get("kv_connector")) for connector in line.connectors)
     if (

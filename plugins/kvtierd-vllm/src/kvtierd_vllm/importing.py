@@ -28,10 +28,9 @@ from kvtierd_vllm.hosts import (
     count_local_ranks,
     count_workers,
 )
-from kvtierd_vllm.other_stores import find_other_store, import_kept_store
 from kvtierd_vllm.pool_use import embedding_sign
 from kvtierd_vllm.rank_servers import VLLM_RPC_PORT, identify_whole_engine, join_ranks
-from kvtierd_vllm.transfer import DEFAULT_CONNECTOR, DIRECT_FIELDS, L3_KEY, OPTIONS_KEY, ROLES, SIDES
+from kvtierd_vllm.transfer import DEFAULT_CONNECTOR, DIRECT_FIELDS, L3_KEY, OPTIONS_KEY, SIDES, role_of
 
 _TRANSFER: Final = "kv-transfer-config"
 # Options, and the variables that do the same.
@@ -75,6 +74,8 @@ _REASONS_WITH_KEPT_STORE: Final = {
     _TRANSFER: "its connectors stay; kvtierd always names their port and what a failed load does"
 }
 _REASONS_OF_JOINED_RANKS: Final = {"data-parallel-": "one command starts all ranks of this host"}
+_STORE_NAMES: Final = re.compile(r"Store|LMCache|UCM|FlexKV|HF3FS")
+_KEPT_FIELDS: Final = ("kv_connector", "kv_connector_extra_config", "kv_load_failure_policy", *DIRECT_FIELDS)
 # openPangu-Embedded generates text.
 _EMBEDDING_NAME: Final = re.compile(r"embed(?!ded)|rerank|\b(bge|gte|e5|m3e)\b", re.IGNORECASE)
 
@@ -109,10 +110,10 @@ def import_command(command: EngineCommand, profile: EngineProfile) -> ImportedEn
         "python": line.python,
     }
     try:
-        store = find_other_store(line)
+        store = _find_other_store(line)
         keeps_store = bool(store) and command.keep_store
         if keeps_store:
-            role, table = import_kept_store(line)
+            role, table = _import_kept_store(line)
         else:
             role, table = _import_transfer_options(line.transfer, line.connectors, line.stores)
     except (ValueError, TypeError, AttributeError) as error:
@@ -267,7 +268,7 @@ def _import_transfer_options(outer: Any, connectors: Any, stores: Any) -> tuple[
         table |= {
             k: v for k, v in (store.get("kv_connector_extra_config") or {}).items() if k not in managed_keys
         }
-    role = next((name for name, kv_role in ROLES.items() if kv_role == outer.get("kv_role")), "both")
+    role = role_of(outer)
     for other in others:
         extra = dict(other.get("kv_connector_extra_config") or {})
         table |= {side: extra.pop(side) for side in SIDES if side in extra}
@@ -285,3 +286,34 @@ def _import_transfer_options(outer: Any, connectors: Any, stores: Any) -> tuple[
         role = "both"  # prefill and decode need a connector between them
     args = {OPTIONS_KEY: table} if table else {}
     return role, args
+
+
+def _find_other_store(line: EngineLine) -> str:
+    """Returns the name of the engine's store back end or connector; "" if it has none, or uses MemCache."""
+    if line.uses_memcache:
+        return ""
+    for connector in line.stores:
+        extra = connector.get("kv_connector_extra_config") or {}
+        return str(extra.get("backend", "mooncake"))  # vllm-ascend's default
+    names = (str(connector.get("kv_connector")) for connector in line.connectors)
+    return next((name for name in names if _STORE_NAMES.search(name)), "")
+
+
+def _import_kept_store(line: EngineLine) -> tuple[str, dict[str, Any]]:
+    """Returns the role, and the ``args`` that give the engine its connectors as they were, and no pool.
+
+    Drops null values and unknown fields of the outer connector. ``kv_port`` is the last that any connector names.
+    """
+    outer = line.connectors[0]
+    table = {name: _without_nulls(outer[name]) for name in _KEPT_FIELDS if outer.get(name) is not None}
+    # The plan must know the port that is really used, which within a MultiConnector is an inner one's.
+    if ports := [connector["kv_port"] for connector in line.connectors if connector.get("kv_port")]:
+        table["kv_port"] = int(ports[-1])
+    return role_of(outer), {L3_KEY: "off", OPTIONS_KEY: table}
+
+
+def _without_nulls(value: Any) -> Any:
+    """Returns the value without table entries that are ``None``, at any depth. TOML has no null."""
+    if isinstance(value, dict):
+        return {key: _without_nulls(item) for key, item in value.items() if item is not None}
+    return [_without_nulls(item) for item in value] if isinstance(value, list) else value

@@ -256,6 +256,11 @@ def _build_direct_connector(
     )
 
 
+def role_of(connector: Mapping[str, Any]) -> str:
+    """Returns the role that the connector's ``kv_role`` stands for; "both" if that is missing or unknown."""
+    return next((name for name, kv_role in ROLES.items() if kv_role == connector.get("kv_role")), "both")
+
+
 def handover(context: EngineContext, options: TransferOptions) -> Handover:
     """Returns how a gateway passes a request from prefill to decode; "" for role "both" or a decode-first connector."""
     names = {str(connector.get("kv_connector")) for connector in options.named_connectors()}
