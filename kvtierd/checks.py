@@ -184,8 +184,7 @@ class CheckContext:
                 return await run_outside(self.view, argv, timeout_seconds=seconds, user=user)
             return await self.view.runner.run(argv, timeout_seconds=seconds, user=user)
 
-        result: CommandResult = await self.once(argv, run_uncached)
-        return result
+        return await self.once(argv, run_uncached)
 
     async def inventory(self) -> Inventory:
         """Returns the host's hardware and software, which are read once. Raises ``CannotTellError``."""
@@ -197,8 +196,7 @@ class CheckContext:
             except KvtierError as error:
                 raise CannotTellError(f"there is no inventory: {error.message}") from None
 
-        result: Inventory = await self.once("inventory", take_inventory)
-        return result
+        return await self.once("inventory", take_inventory)
 
     async def plan(self) -> NodePlan | None:
         """Returns the plan for this host, which is made once; ``None`` without settings. Raises ``CannotTellError``."""
@@ -212,8 +210,7 @@ class CheckContext:
             except KvtierError as error:
                 raise CannotTellError(f"there is no plan: {error.message}") from None
 
-        result: NodePlan | None = await self.once("plan", make_plan)
-        return result
+        return await self.once("plan", make_plan)
 
     async def plan_findings(self, *codes: str) -> list[Outcome]:
         """Returns a failure for each of the plan's refusals with one of these codes, and a warning for each such note."""
@@ -237,11 +234,12 @@ class CheckContext:
                 raise
             raise CannotTellError(f"{what}: no answer within {COMMAND_SECONDS:.0f} s") from None
 
-    async def once(self, key: object, ask: Callable[[], Awaitable[Any]]) -> Any:
+    async def once(self, key: object, ask: Callable[[], Awaitable[T]]) -> T:
         """Runs ``ask`` once per key and shares the result. One check's timeout does not cancel it for others."""
         if key not in self._cache:
             self._cache[key] = asyncio.ensure_future(ask())
-        return await asyncio.shield(self._cache[key])
+        answer: asyncio.Future[T] = self._cache[key]
+        return await asyncio.shield(answer)
 
 
 Examine = Callable[[CheckContext], Outcome | Awaitable[Outcome]]

@@ -47,11 +47,11 @@ from kvtierd.node.planning.inputs import DEFAULT_SETTINGS
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.runner.homes import homes_directory
 from kvtierd.policy.journal import FILE_NAME as JOURNAL
+from kvtierd.quantities import MIB
 from kvtierd.rollout.revision import OPTION_COPY_STEM
 from kvtierd.units.output.client_text import without_log_tags
 from kvtierd.units.stored_output import may_be_in_journal, read_journal_output
 
-MIB: Final = 1024 * 1024
 MAX_BYTES: Final = 32 * MIB
 """Limit of the uncompressed content; text compresses to about a tenth."""
 TAIL_BYTES: Final = MIB
@@ -143,7 +143,7 @@ class _BundleCollector:
 
     async def collect(self) -> None:
         """Collects all parts by priority; those over the size limit are omitted and noted in the manifest."""
-        await self._add_part("versions.json", self._read_versions)
+        await self._add_part("versions.json", functools.partial(asyncio.to_thread, _collect_versions))
         unparsed = [file for file in self._sources if file.fault]
         await self._add_part("doctor.json", self._run_doctor, is_verbatim=not unparsed)
         await self._add_part("settings.toml", self._join_settings_files, is_verbatim=True)
@@ -224,10 +224,6 @@ class _BundleCollector:
                 entry.mode = 0o600
                 archive.addfile(entry, io.BytesIO(data))
         return output.stat().st_size
-
-    async def _read_versions(self) -> dict[str, Any]:
-        """Returns the versions of kvtierd, Python, the platform and all installed packages."""
-        return await asyncio.to_thread(_collect_versions)
 
     async def _run_doctor(self) -> list[dict[str, Any]]:
         """Runs the checks and returns their results as JSON values."""

@@ -89,8 +89,7 @@ async def _complete_line(
     async def look_up() -> EngineLine:
         return await _with_versions(context, await _with_model_kind(context, parsed), configured)
 
-    line: EngineLine = await context.once(("engine-line", parsed.who), look_up)
-    return line
+    return await context.once(("engine-line", parsed.who), look_up)
 
 
 async def _with_model_kind(context: CheckContext, line: EngineLine) -> EngineLine:
@@ -158,7 +157,7 @@ async def _find_installed_packages(
             context.view, python, packages=PACKAGES, timeout_seconds=_PROBE_SECONDS, user=user
         )
 
-    install: MemcacheInstall = await context.once(("interpreter", python), probe)
+    install = await context.once(("interpreter", python), probe)
     return install if install.packages or install.memcache_version else inventoried
 
 

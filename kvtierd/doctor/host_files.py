@@ -113,17 +113,6 @@ def strip_recording_root(view: HostView, text: str) -> str:
     return text if view.live else text.replace(f"{view.root}/", "/").replace(str(view.root), "/")
 
 
-def resolve_node_name(context: CheckContext, hostname: str, addresses: frozenset[str]) -> str:
-    """Returns this node's name as the planner finds it: from the settings, by peer address, or the host name."""
-    settings = context.settings
-    if settings is None:
-        return hostname
-    if settings.node.name:
-        return settings.node.name
-    mine = addresses | ({settings.node.address} if settings.node.address else set())
-    return next((p.name for p in settings.cluster.peers if p.address in mine), hostname)
-
-
 def local_path(view: HostView, path: str) -> Path:
     """Returns where this process finds a file of the checked host. Raises ``CannotTellError``."""
     try:

@@ -6,6 +6,7 @@ Of an environment only the variables that are asked for are kept: the rest may h
 from __future__ import annotations
 
 import dataclasses
+import functools
 import os
 import re
 from collections.abc import Iterable, Mapping
@@ -100,10 +101,8 @@ async def host_processes(context: CheckContext, *, required: bool = True) -> dic
     Raises ``CannotTellError`` if they cannot be read, and with ``required`` also if there are none.
     """
 
-    async def read_processes_in_thread() -> dict[int, Process]:
-        return await context.look("/proc", lambda: read_processes(context.view))
-
-    by_pid: dict[int, Process] = await context.once("processes", read_processes_in_thread)
+    read = functools.partial(context.look, "/proc", lambda: read_processes(context.view))
+    by_pid = await context.once("processes", read)
     if required and not by_pid:
         raise CannotTellError("/proc shows no processes")
     return by_pid

@@ -55,11 +55,6 @@ class StartChecks:
         self._began_at: float | None = None
         self._job = Job("doctor before starts")
 
-    @property
-    def failed(self) -> tuple[CheckResult, ...]:
-        """The checks that failed in the last run."""
-        return self._failed
-
     def start_first_run(self) -> None:
         """Starts the first run early, so that a MetaService needed for a failover does not wait for it."""
         self._refresh_if_stale(RESULT_MAX_AGE_SECONDS)

@@ -22,6 +22,7 @@ from kvtierd.host.npu.ascend import DEFAULT_HOME, INSTALL_INFO, find_ascend, par
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.environment import normalize_cann_home
 from kvtierd.plan.hardware import series_defaults
+from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.memcache.minimums import find_unmet_minimums
 from kvtierd.plan.pool.fabric_memory import ABOVE_LIMIT
 from kvtierd.plan.series import detect_series
@@ -50,6 +51,14 @@ def why_no_npus(context: CheckContext) -> str:
     if configured_series == "auto" and not any(context.view.exists(path) for path in _DRIVER_PATHS):
         return "no NPU was detected"
     return ""
+
+
+async def require_npu_inventory(context: CheckContext) -> Inventory:
+    """Returns the inventory. Raises ``CannotTellError`` if it lists no NPU."""
+    inventory = await context.inventory()
+    if not inventory.npus:
+        raise CannotTellError("no NPU is listed")
+    return inventory
 
 
 @GROUP.check(
@@ -294,9 +303,7 @@ async def check_series(context: CheckContext) -> Outcome:
 
     Fails on a mismatch. Unrecognised chips give a warning, or a note with "auto". Unknown if no NPU is listed.
     """
-    inventory = await context.inventory()
-    if not inventory.npus:
-        raise CannotTellError("no NPU is listed")
+    inventory = await require_npu_inventory(context)
     guess = detect_series(inventory.npus)
     wanted = _configured_series(context)
     if wanted == "auto":

@@ -19,14 +19,13 @@ from kvtierd.checks import (
     warn,
     worst,
 )
-from kvtierd.doctor.engine_lines import plan_if_possible
-from kvtierd.doctor.groups.ascend import GROUP, why_no_npus
+from kvtierd.doctor.engine_lines import plan_if_possible, planned_engines
+from kvtierd.doctor.groups.ascend import GROUP, require_npu_inventory, why_no_npus
 from kvtierd.doctor.host_files import container_mark
 from kvtierd.doctor.own_use import require_known_use
 from kvtierd.host.inventory import list_pci_accelerators
 from kvtierd.host.npu.card_owners import has_ended
 from kvtierd.plan.inventory import Inventory, Npu
-from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.runner.device_files import UB_DEVICES, die_device_names, shared_devices
 from kvtierd.plan.series import detect_series
 from kvtierd.plan.validation.cards import describe_owner, idle_limit_bytes, owner_fault
@@ -86,7 +85,7 @@ async def check_health(context: CheckContext) -> Outcome:
 
     Fails for a Critical die, and warns of any other bad status. Unknown if no die has a status.
     """
-    inventory = await _require_npu_inventory(context)
+    inventory = await require_npu_inventory(context)
     outcomes = []
     for npu in inventory.npus:
         if npu.health is None or npu.health.upper() == "OK":
@@ -114,8 +113,8 @@ async def check_hbm(context: CheckContext) -> Outcome:
     Used HBM without a listed process fails on a planned device, and warns elsewhere. A listed process that has ended
     gives a warning, or a note inside a container. Unknown if the use cannot be read.
     """
-    inventory = await _require_npu_inventory(context)
-    planned = {device for unit in await _planned_engines(context) for device in unit.devices}
+    inventory = await require_npu_inventory(context)
+    planned = {device for unit in await planned_engines(context) for device in unit.devices}
     in_container = container_mark(context.view) is not None
     outcomes = []
     busy = 0
@@ -193,7 +192,7 @@ async def check_card_inventory(context: CheckContext) -> Outcome:
     Fails for a missing planned device, warns of a card that only the bus has, and notes too few device files. Unknown
     if no NPU is listed.
     """
-    inventory = await _require_npu_inventory(context)
+    inventory = await require_npu_inventory(context)
     listed = {npu.bus_id.lower() for npu in inventory.npus if npu.bus_id}
     on_bus = set(list_pci_accelerators(context.view))
     outcomes = []
@@ -205,7 +204,7 @@ async def check_card_inventory(context: CheckContext) -> Outcome:
     }
     if files and len(files) < len(inventory.npus):
         outcomes.append(note(f"{len(inventory.npus)} dies and {len(files)} files /dev/davinci*"))
-    wanted = {device for unit in await _planned_engines(context) for device in unit.devices}
+    wanted = {device for unit in await planned_engines(context) for device in unit.devices}
     if missing := sorted(wanted - {npu.device for npu in inventory.npus}):
         outcomes.append(fail(f"missing planned devices: {', '.join(map(str, missing))}"))
     return worst(outcomes, f"{len(inventory.npus)} dies")
@@ -251,7 +250,7 @@ async def check_device_access(context: CheckContext) -> Outcome:
 
     Fails otherwise, and if a file is no device. Warns of an unknown user. Does not apply without a planned engine.
     """
-    engines = await _planned_engines(context)
+    engines = await planned_engines(context)
     if not engines:
         return absent("no engine is planned")
     listing = await context.run("ls", "-ln", "/dev")
@@ -292,30 +291,13 @@ async def _needed_device_files(context: CheckContext) -> tuple[tuple[str, ...], 
     series = detect_series(npus).series if configured == "auto" else configured
     if series is None and not npus and any(context.view.exists(f"/dev/{name}") for name in UB_DEVICES):
         series = "A5"
-    planned = sorted({device for unit in await _planned_engines(context) for device in unit.devices})
+    planned = sorted({device for unit in await planned_engines(context) for device in unit.devices})
     return shared_devices(series), die_device_names(planned, npus)
 
 
 def _has_unparsed_npu_smi_output(inventory: Inventory) -> bool:
     """Returns whether npu-smi ran well, but some of its output was not understood."""
     return inventory.npu_smi_fault is None and bool(inventory.npu_problems)
-
-
-async def _require_npu_inventory(context: CheckContext) -> Inventory:
-    """Returns the inventory. Raises ``CannotTellError`` if it lists no NPU."""
-    inventory = await context.inventory()
-    if not inventory.npus:
-        raise CannotTellError("no NPU is listed")
-    return inventory
-
-
-async def _planned_engines(context: CheckContext) -> tuple[UnitSpec, ...]:
-    """Returns the plan's engine units; none if there is no plan."""
-    try:
-        plan = await context.plan()
-    except CannotTellError:  # reported by the check settings.plan
-        return ()
-    return () if plan is None else tuple(unit for unit in plan.units if unit.kind == "engine")
 
 
 def _worst_with_all_findings(outcomes: Sequence[Outcome], good: str) -> Outcome:

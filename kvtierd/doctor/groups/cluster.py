@@ -12,7 +12,7 @@ from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, ok,
 from kvtierd.cluster.certificates.validation import find_certificate_problems
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.peers.facts import WRONG_CLOCK_SECONDS
-from kvtierd.doctor.host_files import local_path, resolve_node_name, strip_recording_root
+from kvtierd.doctor.host_files import local_path, strip_recording_root
 from kvtierd.doctor.own_use import require_daemon
 from kvtierd.errors import ClusterError
 from kvtierd.settings import Settings
@@ -38,9 +38,9 @@ async def check_membership(context: CheckContext) -> Outcome:
     Fails otherwise. Does not apply without a cluster.
     """
     cluster = _cluster_settings(context)
-    if cluster is None:
+    if context.settings is None or cluster is None:
         return absent("one host: there is no cluster")
-    name = await _own_node_name(context)
+    name = await _own_node_name(context, context.settings)
     names = [peer.name for peer in cluster.peers]
     return ok(name) if name in names else fail(f"{name} is not one of {', '.join(names)}")
 
@@ -194,7 +194,7 @@ async def check_certificate(context: CheckContext) -> Outcome:
     cluster = _cluster_settings(context)
     if settings is None or cluster is None or cluster.insecure:
         return absent("no certificates are used")
-    name = await _own_node_name(context)
+    name = await _own_node_name(context, settings)
     looked_at = _with_local_tls_paths(context, settings)
     problems = await context.look(
         "cluster.certificate",
@@ -320,12 +320,6 @@ def _reported_peers(context: CheckContext) -> list[Mapping[str, Any]]:
     return [peer for peer in peers or () if isinstance(peer, Mapping)]
 
 
-async def _own_node_name(context: CheckContext) -> str:
-    inventory = await context.inventory()
-    mine = frozenset(address for nic in inventory.nics for address in nic.addresses)
-    return resolve_node_name(context, inventory.hostname, mine)
-
-
 def _why_unreachable(address: str) -> str:
     """Returns "loopback" or "an unspecified address" for such an address, else "".
 
@@ -340,3 +334,11 @@ def _why_unreachable(address: str) -> str:
     if number.is_loopback:
         return "loopback"
     return "an unspecified address" if number.is_unspecified else ""
+
+
+async def _own_node_name(context: CheckContext, settings: Settings) -> str:
+    """Returns this node's name as the planner finds it: from the settings, by peer address, or the host name."""
+    inventory = await context.inventory()
+    mine = {settings.node.address, *(address for nic in inventory.nics for address in nic.addresses)}
+    by_address = next((p.name for p in settings.cluster.peers if p.address in mine), inventory.hostname)
+    return settings.node.name or by_address

@@ -27,12 +27,10 @@ from kvtierd.doctor.host_files import (
     resolve_links,
     stat_file,
 )
-from kvtierd.quantities import format_size
+from kvtierd.quantities import GIB, KIB, format_size
 from kvtierd.settings.model import PathsSettings
 
 GROUP = Group("disk")
-KIB: Final = 1024
-GIB: Final = 1024**3
 MIN_FREE_BYTES: Final = 64 * 1024**2
 LOW_FREE_BYTES: Final = 2 * GIB
 LOW_FREE_SHARE: Final = 0.03
@@ -57,7 +55,6 @@ async def check_free_space(context: CheckContext) -> Outcome:
     Warns otherwise, and fails below ``MIN_FREE_BYTES``. Unknown if ``df`` fails.
     """
     outcomes = []
-    passed = []
     for usage in await _disk_usages(context, "-kP"):
         if isinstance(usage, Outcome):
             outcomes.append(usage)
@@ -72,8 +69,8 @@ async def check_free_space(context: CheckContext) -> Outcome:
         elif free < LOW_FREE_BYTES or free < total * LOW_FREE_SHARE:
             outcomes.append(warn(detail))
         else:
-            passed.append(detail)
-    return worst(outcomes, "; ".join(passed))
+            outcomes.append(ok(detail))
+    return worst(outcomes, "; ".join(outcome.found for outcome in outcomes))
 
 
 @GROUP.check(
@@ -88,14 +85,13 @@ async def check_free_inodes(context: CheckContext) -> Outcome:
     Warns otherwise, and fails below ``FEW_INODES``. A file system without a limit passes. Unknown if ``df`` fails.
     """
     outcomes = []
-    passed = []
     for usage in await _disk_usages(context, "-iP"):
         if isinstance(usage, Outcome):
             outcomes.append(usage)
             continue
         uses = ", ".join(usage.uses)
         if not usage.total:
-            passed.append(f"no limit on {usage.mount} ({uses})")
+            outcomes.append(ok(f"no limit on {usage.mount} ({uses})"))
             continue
         detail = f"{usage.free} of {usage.total} inodes free on {usage.mount} ({uses})"
         if usage.free < FEW_INODES:
@@ -103,8 +99,8 @@ async def check_free_inodes(context: CheckContext) -> Outcome:
         elif usage.free < usage.total * LOW_FREE_SHARE:
             outcomes.append(warn(detail))
         else:
-            passed.append(detail)
-    return worst(outcomes, "; ".join(passed))
+            outcomes.append(ok(detail))
+    return worst(outcomes, "; ".join(outcome.found for outcome in outcomes))
 
 
 class _DiskUsage(NamedTuple):

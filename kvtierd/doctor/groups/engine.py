@@ -67,8 +67,7 @@ async def run_driver_rule(context: CheckContext, name: str, lines: Sequence[Engi
 
 
 async def _load_plugins_once(context: CheckContext) -> PluginSet:
-    plugins: PluginSet = await context.once("plugins", lambda: context.look("plugins", load_plugins))
-    return plugins
+    return await context.once("plugins", lambda: context.look("plugins", load_plugins))
 
 
 def _combine_outcomes(outcomes: Sequence[Outcome], does_not_apply: str) -> Outcome:

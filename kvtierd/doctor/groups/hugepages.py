@@ -243,8 +243,7 @@ async def _count_own_pages(context: CheckContext, page_bytes: int) -> int:
     if settings is None or context.view.root != Path("/"):
         return 0
     require_known_use(context, "hugepages")
-    pages: int = await context.once("own hugepages", lambda: count_owned_pages(settings, page_bytes))
-    return pages
+    return await context.once("own hugepages", lambda: count_owned_pages(settings, page_bytes))
 
 
 def _find_hugepage_pool(inventory: Inventory, page_bytes: int | None) -> HugepagePool | None:

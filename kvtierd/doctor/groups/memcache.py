@@ -6,6 +6,7 @@ import os
 import re
 from urllib.parse import urlsplit
 
+from kvtierd.base.processes import SLICE
 from kvtierd.base.wording import pluralize
 from kvtierd.checks import (
     COMMAND_SECONDS,
@@ -354,7 +355,7 @@ def _is_meta_service(process: Process) -> bool:
 
 def _is_started_by_kvtierd(context: CheckContext, process: Process) -> bool:
     """Returns whether the process has kvtierd's cgroup, wrapper script or a configuration in its directories."""
-    if "/kvtierd.slice/" in (context.view.text(f"/proc/{process.pid}/cgroup") or ""):
+    if f"/{SLICE}/" in (context.view.text(f"/proc/{process.pid}/cgroup") or ""):
         return True
     given = (process.env or {}).get("MMC_META_CONFIG_PATH", "")
     settings = context.settings
@@ -387,10 +388,7 @@ async def check_log_directories(context: CheckContext) -> Outcome:
         wanted[f"{context.settings.paths.logs}/memcache"] = "[paths] logs"
     outcomes = []
     for conf in given_conf_files(context):
-        written = await context.look(
-            str(conf.path),
-            lambda conf=conf: read_conf_values(conf).get(LOG_PATH, ""),  # type: ignore[misc]
-        )
+        written = (await _read_conf(context, conf)).get(LOG_PATH, "")
         if written and not written.startswith("/"):
             outcomes.append(
                 fail(
@@ -430,7 +428,7 @@ async def check_tls(context: CheckContext) -> Outcome:
         cluster_tls = settings.cluster.tls
         sets[_TLS_OF_SETTINGS] = (cluster_tls.ca, cluster_tls.cert, cluster_tls.key)
     for conf in given_conf_files(context):
-        entries = await context.look(str(conf.path), lambda conf=conf: read_conf_values(conf))  # type: ignore[misc]
+        entries = await _read_conf(context, conf)
         if entries.get(f"{TLS_CONF_PREFIX}.enable") == "true":
             sets[conf.place] = tuple(
                 entries.get(f"{TLS_CONF_PREFIX}.{n}.path", "") for n in ("ca", "cert", "key")
@@ -510,10 +508,7 @@ async def check_http_exposure(context: CheckContext) -> Outcome:
     outcomes = []
     passed = []
     for conf in files:
-        url_text = await context.look(
-            str(conf.path),
-            lambda conf=conf: read_conf_values(conf).get(METRICS_URL),  # type: ignore[misc]
-        )
+        url_text = (await _read_conf(context, conf)).get(METRICS_URL)
         url = _parse_http_url_or_none(url_text)
         if url_text and url is None:
             outcomes.append(unknown(f"{conf.place}: metrics_url {url_text!r} is not a valid address"))
@@ -575,3 +570,7 @@ async def check_capacity(context: CheckContext) -> Outcome:
     if not total:
         return fail(f"{url} says {health.status}, and no rank contributes memory")
     return ok(f"{format_size(total)} are held")
+
+
+async def _read_conf(context: CheckContext, conf: ConfFile) -> dict[str, str]:
+    return await context.look(str(conf.path), lambda: read_conf_values(conf))

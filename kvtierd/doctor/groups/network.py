@@ -20,6 +20,7 @@ from kvtierd.checks import (
     worst,
 )
 from kvtierd.doctor.own_use import require_known_use
+from kvtierd.mmc_conf.urls import is_ip_address
 from kvtierd.settings import PeerSettings
 
 GROUP = Group("network")
@@ -191,18 +192,10 @@ async def _check_peer_address(context: CheckContext, peer: PeerSettings, *, is_t
 async def _resolve_address(context: CheckContext, host: str) -> str | None:
     """Returns an IP address as it is, or resolves a name with ``getent``; ``None`` if that fails."""
     text = host.strip("[]")
-    if not _is_ip_address(text):
+    if not is_ip_address(text):
         answer = await context.run("getent", "hosts", host)
         text = answer.stdout.split(None, 1)[0] if answer.ok and answer.stdout.strip() else ""
-    return text if _is_ip_address(text) else None
-
-
-def _is_ip_address(text: str) -> bool:
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return True
+    return text if is_ip_address(text) else None
 
 
 def _parse_port_list(text: str) -> set[int]:

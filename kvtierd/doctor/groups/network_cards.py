@@ -21,7 +21,8 @@ from kvtierd.checks import (
     warn,
     worst,
 )
-from kvtierd.doctor.groups.ascend import why_no_npus
+from kvtierd.doctor.engine_lines import plan_if_possible
+from kvtierd.doctor.groups.ascend import require_npu_inventory, why_no_npus
 from kvtierd.doctor.groups.network import GROUP
 from kvtierd.doctor.host_files import container_mark
 from kvtierd.host.npu import hccn
@@ -41,10 +42,7 @@ async def why_roce_unused(context: CheckContext) -> str:
     """Returns why the cards' RoCE ports do not matter on this host; "" if they do, or may."""
     if reason := why_no_npus(context):
         return reason
-    try:
-        plan = await context.plan()
-    except CannotTellError:
-        plan = None
+    plan = await plan_if_possible(context)
     if plan is not None and plan.pool.protocol:
         return "" if plan.pool.protocol == "device_rdma" else f"{plan.pool.protocol} does not use RoCE"
     npus = (await context.inventory()).npus
@@ -56,10 +54,8 @@ async def why_roce_unused(context: CheckContext) -> str:
 
 async def _device_numbers(context: CheckContext) -> tuple[int, ...]:
     """Returns the driver's number of each NPU. Raises ``CannotTellError`` if there is no NPU."""
-    devices = tuple(driver_number(npu) for npu in (await context.inventory()).npus)
-    if not devices:
-        raise CannotTellError("no NPU is listed")
-    return devices
+    inventory = await require_npu_inventory(context)
+    return tuple(map(driver_number, inventory.npus))
 
 
 async def _read_hccn_conf(context: CheckContext) -> dict[int, hccn.CardAddress]:
@@ -68,8 +64,7 @@ async def _read_hccn_conf(context: CheckContext) -> dict[int, hccn.CardAddress]:
     async def read_and_parse() -> dict[int, hccn.CardAddress]:
         return hccn.parse_conf(await context.look(hccn.CONF, lambda: context.view.read(hccn.CONF)))
 
-    addresses: dict[int, hccn.CardAddress] = await context.once(hccn.CONF, read_and_parse)
-    return addresses
+    return await context.once(hccn.CONF, read_and_parse)
 
 
 async def _read_hccn_conf_or_empty(context: CheckContext) -> dict[int, hccn.CardAddress]:
@@ -364,6 +359,5 @@ async def check_mtu(context: CheckContext) -> Outcome:
     host = context.view.integer(f"/sys/class/net/{nic.name}/mtu") if nic else None
     if nic is None or host is None:
         return ok(f"{size} on every card")
-    if host < size:
-        return note(f"{size} on every card, {host} on {nic.name}")
-    return ok(f"{size} on every card, {host} on {nic.name}")
+    detail = f"{size} on every card, {host} on {nic.name}"
+    return note(detail) if host < size else ok(detail)

@@ -19,10 +19,9 @@ from kvtierd.checks import (
 )
 from kvtierd.doctor.host_files import container_mark
 from kvtierd.host.memory import parse_meminfo
-from kvtierd.quantities import format_size
+from kvtierd.quantities import GIB, format_size
 
 GROUP = Group("platform")
-GIB = 1024**3
 SMALL_SHM_BYTES = 4 * GIB
 LOW_MEMORY_SHARE = 0.05
 

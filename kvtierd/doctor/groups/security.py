@@ -17,7 +17,7 @@ from kvtierd.checks import (
     worst,
 )
 from kvtierd.doctor.engine_lines import plan_if_possible
-from kvtierd.doctor.host_files import stat_file
+from kvtierd.doctor.host_files import FileFacts, stat_file
 from kvtierd.plan.network.addresses import is_loopback
 from kvtierd.plan.network.closed_ports import list_closed_ports
 from kvtierd.plan.units import META_ID, engine_id
@@ -44,30 +44,11 @@ async def check_key_file_modes(context: CheckContext) -> Outcome:
     """
     wanted = _key_files(context.settings) if context.settings is not None else {}
     outcomes = []
-    passed = []
     for path, what in wanted.items():
-        facts = await stat_file(context, path, follow=True)
-        if facts is None:
-            continue  # another check reports a missing file
-        if facts.mode & 0o007:
-            outcomes.append(
-                fail(
-                    f"{path} ({what}) has mode {facts.mode:04o}: every user of this host can read it",
-                    f"chmod 600 {path}",
-                )
-            )
-        elif facts.mode & 0o070:
-            outcomes.append(
-                warn(
-                    f"{path} ({what}) has mode {facts.mode:04o}: group {facts.group} can read it",
-                    f"chmod 600 {path}",
-                )
-            )
-        else:
-            passed.append(f"{path} {facts.mode:04o}")
-    if not outcomes and not passed:
-        return absent("no key is used, or none is there")
-    return worst(outcomes, ", ".join(passed))
+        # Another check reports a missing file.
+        if facts := await stat_file(context, path, follow=True):
+            outcomes.append(_judge_readers(path, what, facts))
+    return _combine_files(outcomes, "no key is used, or none is there")
 
 
 def _key_files(settings: Settings) -> dict[str, str]:
@@ -135,27 +116,12 @@ async def check_directories(context: CheckContext) -> Outcome:
         if settings is not None
         else ("/var/lib/kvtierd", "/run/kvtierd", "/var/log/kvtierd")
     )
-    outcomes = []
-    passed = []
-    for path in paths:
-        facts = await stat_file(context, path)
-        if facts is None:
-            continue
-        if facts.is_link:
-            outcomes.append(note(f"{path} is a symbolic link"))
-        elif facts.mode & 0o002:
-            outcomes.append(
-                fail(f"{path} has mode {facts.mode:04o}: every user of this host can write there")
-            )
-        elif facts.mode & 0o020 and facts.group != "root":
-            outcomes.append(warn(f"{path} has mode {facts.mode:04o}: group {facts.group} can write there"))
-        elif facts.user != "root":
-            outcomes.append(note(f"{path} is owned by {facts.user}"))
-        else:
-            passed.append(f"{path} {facts.mode:04o}")
-    if not outcomes and not passed:
-        return absent("kvtierd has not run here yet")
-    return worst(outcomes, ", ".join(passed))
+    outcomes = [
+        _judge_writers(path, facts, "write there")
+        for path in paths
+        if (facts := await stat_file(context, path))
+    ]
+    return _combine_files(outcomes, "kvtierd has not run here yet")
 
 
 @GROUP.check(
@@ -177,23 +143,12 @@ async def check_settings_file(context: CheckContext) -> Outcome:
     )
     paths = [settings_path, settings_path.rpartition("/")[0] or "/", *SETTINGS_DIRECTORIES]
     paths += [f"{d}/{n}" for d in SETTINGS_DIRECTORIES[1:] for n in context.view.names(d)]
-    outcomes = []
-    passed = []
-    for path in dict.fromkeys(paths):
-        facts = await stat_file(context, path, follow=True)
-        if facts is None:
-            continue
-        if facts.mode & 0o002:
-            outcomes.append(fail(f"{path} has mode {facts.mode:04o}: every user of this host can change it"))
-        elif facts.mode & 0o020 and facts.group != "root":
-            outcomes.append(warn(f"{path} has mode {facts.mode:04o}: group {facts.group} can change it"))
-        elif facts.user != "root":
-            outcomes.append(note(f"{path} is owned by {facts.user}"))
-        else:
-            passed.append(f"{path} {facts.mode:04o}")
-    if not outcomes and not passed:
-        return absent("there is no settings file")
-    return worst(outcomes, ", ".join(passed))
+    outcomes = [
+        _judge_writers(path, facts, "change it")
+        for path in dict.fromkeys(paths)
+        if (facts := await stat_file(context, path, follow=True))
+    ]
+    return _combine_files(outcomes, "there is no settings file")
 
 
 @GROUP.check(
@@ -279,3 +234,30 @@ async def check_engine_api(context: CheckContext) -> Outcome:
 def _is_loopback(address: str) -> bool:
     """Returns whether the text is a loopback address, also IPv4-mapped, or "localhost". Resolves no name."""
     return address == "localhost" or is_loopback(address.removeprefix("::ffff:"))
+
+
+def _judge_readers(path: str, what: str, facts: FileFacts) -> Outcome:
+    """Judges who can read a key."""
+    detail = f"{path} ({what}) has mode {facts.mode:04o}"
+    if facts.mode & 0o007:
+        return fail(f"{detail}: every user of this host can read it", f"chmod 600 {path}")
+    if facts.mode & 0o070:
+        return warn(f"{detail}: group {facts.group} can read it", f"chmod 600 {path}")
+    return ok(f"{path} {facts.mode:04o}")
+
+
+def _judge_writers(path: str, facts: FileFacts, action: str) -> Outcome:
+    """Judges who but root can write to a file or directory. ``action`` words that, such as "change it"."""
+    if facts.is_link:
+        return note(f"{path} is a symbolic link")
+    if facts.mode & 0o002:
+        return fail(f"{path} has mode {facts.mode:04o}: every user of this host can {action}")
+    if facts.mode & 0o020 and facts.group != "root":
+        return warn(f"{path} has mode {facts.mode:04o}: group {facts.group} can {action}")
+    if facts.user != "root":
+        return note(f"{path} is owned by {facts.user}")
+    return ok(f"{path} {facts.mode:04o}")
+
+
+def _combine_files(outcomes: list[Outcome], why_none: str) -> Outcome:
+    return worst(outcomes, ", ".join(o.found for o in outcomes)) if outcomes else absent(why_none)

@@ -274,12 +274,8 @@ def check_kill_mode(context: CheckContext) -> Outcome:
     outcomes = []
     mode = daemon_unit.last("KillMode")
     if daemon_unit.file is not None and (mode is None or mode.value != "process"):
-        description = (
-            _describe_assignment(mode, "stops units under shims together with the daemon")
-            if mode
-            else f"{daemon_unit.file} sets no KillMode=process"
-        )
-        outcomes.append(warn(description))
+        harm = "stops units under shims together with the daemon"
+        outcomes.append(_warn_of_option(daemon_unit, mode, harm, "sets no KillMode=process"))
     mode = engines.last("KillMode")
     if mode is not None and mode.value in {"process", "none"}:
         outcomes.append(
@@ -313,29 +309,14 @@ def check_supervision(context: CheckContext) -> Outcome:
         watchdog = daemon_unit.last("WatchdogSec")
         restart = daemon_unit.last("Restart")
         if kind is None or kind.value != "notify":
-            outcomes.append(
-                warn(
-                    _describe_assignment(kind, "does not report readiness; use Type=notify")
-                    if kind
-                    else f"{daemon_unit.file} has no Type=notify"
-                )
-            )
+            harm = "does not report readiness; use Type=notify"
+            outcomes.append(_warn_of_option(daemon_unit, kind, harm, "has no Type=notify"))
         if watchdog is None or re.fullmatch(r"0\w*|infinity", watchdog.value):
-            outcomes.append(
-                warn(
-                    _describe_assignment(watchdog, "disables the restart of a hung daemon")
-                    if watchdog
-                    else f"{daemon_unit.file} has no WatchdogSec"
-                )
-            )
+            harm = "disables the restart of a hung daemon"
+            outcomes.append(_warn_of_option(daemon_unit, watchdog, harm, "has no WatchdogSec"))
         if restart is None or restart.value == "no":
-            outcomes.append(
-                warn(
-                    _describe_assignment(restart, "disables the restart of a crashed daemon")
-                    if restart
-                    else f"{daemon_unit.file} has no Restart="
-                )
-            )
+            harm = "disables the restart of a crashed daemon"
+            outcomes.append(_warn_of_option(daemon_unit, restart, harm, "has no Restart="))
     for unit, other in ((engines, "kvtierd"), (daemon_unit, "kvtier-")):
         for key in ("PartOf", "BindsTo", "Requires", "Requisite"):
             outcomes += [
@@ -463,3 +444,8 @@ def _describe_assignment(assignment: Assignment | None, harm: str) -> str:
     """Returns ``FILE: KEY=VALUE`` followed by the harm. ``assignment`` must not be ``None``."""
     assert assignment is not None
     return f"{assignment.file}: {assignment.key}={assignment.value} {harm}"
+
+
+def _warn_of_option(unit: Unit, assignment: Assignment | None, harm: str, if_missing: str) -> Outcome:
+    """Warns of an option that a unit needs, and that has a harmful value or is missing."""
+    return warn(_describe_assignment(assignment, harm) if assignment else f"{unit.file} {if_missing}")
