@@ -224,7 +224,7 @@ class DirectoryLock:
         self._descriptor = descriptor
         # The pid is only for the message; a full disk must not keep the lock from being taken.
         with contextlib.suppress(OSError):
-            os.fchmod(descriptor, 0o600)  # any reader can take the lock, and 0.1.0 made it world-readable
+            os.fchmod(descriptor, 0o600)  # of a file that exists too: any reader can take the lock
             os.ftruncate(descriptor, 0)
             os.write(descriptor, str(os.getpid()).encode())
 

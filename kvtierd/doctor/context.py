@@ -21,9 +21,10 @@ from kvtierd.host.inventory import take_inventory
 from kvtierd.host.view import HostView
 from kvtierd.node.host_setup import load_stored_plan
 from kvtierd.node.planning.host_plan import HostUse, find_host_use, waive_refusals_in_force
-from kvtierd.node.planning.inputs import inventory_of_this_host, plan_for
+from kvtierd.node.planning.inputs import inventory_of_this_host, make_toolchain
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
+from kvtierd.plan.planner import make_plan
 from kvtierd.plugins import PluginSet
 from kvtierd.settings import check_settings
 from kvtierd.settings.load import summarize_problems
@@ -99,13 +100,16 @@ def build_context(
             inventory = use.inventory
             earlier = await asyncio.to_thread(load_stored_plan, settings, lambda _: None)
         plan = await asyncio.to_thread(
-            plan_for,
-            settings,
-            inventory,
-            plugins,
-            owned_pids=use.owned_pids,
-            owned_pages=use.owned_pages,
-            earlier=earlier,
+            lambda: make_plan(
+                settings,
+                inventory,
+                plugins.bounded,
+                make_toolchain(settings),
+                gateways=plugins.gateways,
+                owned_pids=use.owned_pids,
+                owned_pages=use.owned_pages,
+                earlier=earlier,
+            )
         )
         if is_this_host:
             return waive_refusals_in_force(use.add_notes(plan), settings, inventory)

@@ -23,11 +23,15 @@ from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.node.applying.candidate import CandidatePlan, CandidatePlanner
 from kvtierd.node.applying.changes import ChangeDescriber, NamesLost, PreviewMoves, WhyHalted
 from kvtierd.node.applying.hugepages import PlanHugepages
-from kvtierd.node.applying.refusals import is_gateway_stale, raise_if_only_invalid_keys, refuse_breakage
+from kvtierd.node.applying.refusals import (
+    is_gateway_stale,
+    raise_if_only_invalid_keys,
+    refuse_breakage,
+    refuse_gateway_without_engines,
+)
 from kvtierd.node.applying.restarts import handle_ssd_changes, queue_changed_restarts
 from kvtierd.node.applying.running import units_with_old_cluster
 from kvtierd.node.gateway_keys import GatewayKeys
-from kvtierd.node.gateway_model import refuse_gateway_without_engines
 from kvtierd.node.host_setup import (
     check_host,
     make_directories,

@@ -18,8 +18,8 @@ from kvtierd.errors import HostError
 from kvtierd.plan.docker import container_of
 from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.runner.homes import HOME_KINDS, homes_directory
+from kvtierd.quantities import GIB
 
-GIB = 1024**3
 MAX_LOG_BYTES = GIB
 MAX_CACHE_BYTES = 20 * GIB
 LOGS = ("ascend/log", "extra-info")  # CANN's logs, and its dumps of failed operators

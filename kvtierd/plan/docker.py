@@ -361,7 +361,7 @@ def with_passed_variable(argv: tuple[str, ...], name: str) -> tuple[str, ...]:
 def hide_variables(argv: Sequence[str], env: Mapping[str, str]) -> tuple[tuple[str, ...], dict[str, str]]:
     """Returns the command and environment to execute: the wrapper gets the container's variables in its environment.
 
-    A command without the wrapper is unchanged. So is a stored one of 0.2.0, which does not mark its options' end.
+    A command without the wrapper is unchanged. So is a stored one without ``--owner``: its options have no marked end.
     """
     if "--owner" not in wrapper_options(argv):
         return tuple(argv), dict(env)

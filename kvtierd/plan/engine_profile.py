@@ -163,7 +163,7 @@ def _find_argument_problems(
         return
     options_by_name = {name: option for option in profile.options for name in option.names}
     engine = f"{profile.package} {profile.version}".strip()
-    for name, values in _parse_options(words, options_by_name):
+    for name, values in option_values(words, profile):
         option = options_by_name.get(name)
         if option is None:
             near = difflib.get_close_matches(name, options_by_name, n=1)
@@ -183,32 +183,20 @@ def _find_argument_problems(
 def option_values(words: Sequence[str], profile: EngineProfile) -> Iterator[tuple[str, list[str]]]:
     """Yields each option of a command line as (name with its dashes, values).
 
-    ``profile`` completes abbreviations. ``--a.key 1`` and the words before the first option are skipped.
+    ``--a_b=1`` and an unambiguous abbreviation count as the option. ``--a.key 1`` and the words before the first option
+    are skipped.
     """
-    return _parse_options(words, {name: option for option in profile.options for name in option.names})
-
-
-def _parse_options(
-    words: Sequence[str], options_by_name: dict[str, EngineOption]
-) -> Iterator[tuple[str, list[str]]]:
-    """Yields each option as (name, values).
-
-    ``--a_b=1`` and an unambiguous abbreviation count as the option. ``--a.key 1`` is skipped.
-    """
+    known = {name for option in profile.options for name in option.names}
     name = ""
     # The values of the option in name. While name is "", words are skipped up to the next option.
     values = list[str]()
     for word in words:
-        if re.match(r"--[A-Za-z]", word) or word in options_by_name:
+        if re.match(r"--[A-Za-z]", word) or word in known:
             if name:
                 yield name, values
             written, equals, value = word.partition("=")
             whole = written.partition(".")[0].replace("_", "-") if written.startswith("--") else written
-            completions = (
-                [n for n in options_by_name if n.startswith(whole)]
-                if whole not in options_by_name
-                else [whole]
-            )
+            completions = [n for n in known if n.startswith(whole)] if whole not in known else [whole]
             name = completions[0] if len(completions) == 1 else whole
             # The value of one key says nothing of the whole option.
             values = [value] if equals else []

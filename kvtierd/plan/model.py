@@ -379,9 +379,8 @@ class UnitSpec(Record):
     # Those of the plan's ``hidden_values`` that are in its command line, environment or file of options.
     hidden_values: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value, repr=False)
     planned_digest: str = Field(default="", exclude=True)  # the digest before IDENTITY_MARK was filled in
-    guard_file: str | None = (
-        None  # holds the deadline after which the unit is killed, even if the daemon is down
-    )
+    # Holds the deadline after which the unit is killed, even if the daemon is down.
+    guard_file: str | None = None
 
     @property
     def digest(self) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 
@@ -21,48 +22,42 @@ from kvtierd.plan.network.ports import PortPlan
 from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.plan.series import detect_series
+from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.settings import Settings
 
 
+@dataclasses.dataclass(eq=False)
 class NodeContext:
     """The inputs of one planning pass, and the remarks and ports that it collects. Arguments as in ``make_plan``."""
 
-    def __init__(
-        self,
-        settings: Settings,
-        inventory: Inventory,
-        drivers: Mapping[str, EngineDriver],
-        toolchain: Toolchain,
-        node: str | None,
-        owned_pids: AbstractSet[int],
-        owned_pages: int,
-        adjustments: Adjustments,
-        master: str | None,
-        *,
-        gateways: Mapping[str, GatewayDriver],
-        earlier: NodePlan | None,
-        known_engine_ports: AbstractSet[int] = frozenset(),
-    ) -> None:
-        self.known_engine_ports = known_engine_ports  # from an earlier pass
-        self.settings = settings
-        self.adjustments = adjustments
-        self.inventory = inventory
-        self.drivers = drivers
-        self.gateways = gateways
-        self.earlier = earlier
-        self.owned_pages = owned_pages
-        self.owned_pids = owned_pids
+    settings: Settings
+    inventory: Inventory
+    drivers: Mapping[str, EngineDriver]
+    toolchain: Toolchain
+    node: dataclasses.InitVar[str | None]
+    owned_pids: AbstractSet[int]
+    owned_pages: int
+    adjustments: Adjustments
+    current_master: dataclasses.InitVar[str | None]
+    gateways: Mapping[str, GatewayDriver]
+    earlier: NodePlan | None
+    known_engine_ports: AbstractSet[int] = frozenset()  # from an earlier pass
+
+    def __post_init__(self, node: str | None, current_master: str | None) -> None:
+        settings = self.settings
+        inventory = self.inventory
         self.remarks = Remarks()
         # The order matters from here on: each method reads attributes that are set above its call.
         self.name = self._resolve_node_name(node)
         self.series = self._resolve_series()
         self.emulated = self.series == "emulated"
-        self.toolchain = toolchain if self.emulated else toolchain.model_copy(update={"emulation": None})
+        if not self.emulated:
+            self.toolchain = self.toolchain.model_copy(update={"emulation": None})
         self.max_holders = None if self.emulated else len(inventory.npus)  # one per die
-        earlier_ports = earlier.ports if earlier else ()
-        self.ports = PortPlan(inventory, self.remarks, owned_pids=owned_pids, earlier=earlier_ports)
+        earlier_ports = self.earlier.ports if self.earlier else ()
+        self.ports = PortPlan(inventory, self.remarks, owned_pids=self.owned_pids, earlier=earlier_ports)
         self.standalone = settings.cluster.mode == "standalone"
-        self.master = self._master_name(master)
+        self.master = self._master_name(current_master)
         self.install = find_memcache_install(settings.meta, inventory)
         self.meta_in_container = settings.meta.runner == "docker"
         self.python = self._host_python()
@@ -78,6 +73,21 @@ class NodeContext:
             names = [p.name for p in self.settings.cluster.nodes]
             return self.master if self.master in names else names[0]
         return self.master
+
+    @property
+    def client_dependencies(self) -> tuple[str, ...]:
+        """The ids of the local units that must be ready before a client of the pool starts.
+
+        That is the MetaService on a standalone node, and the endpoint in a cluster. There are none without a pool, or in a
+        cluster without endpoints.
+        """
+        if not self.settings.has_pool:
+            return ()
+        if is_direct_cluster(self.settings):
+            return ()  # the daemon waits for the master's MetaService
+        return (
+            (META_ID,) if self.standalone else (ENDPOINT_ID,)
+        )  # in a cluster the endpoint tracks the master
 
     @property
     def running_version(self) -> str:

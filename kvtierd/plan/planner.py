@@ -8,7 +8,6 @@ from collections.abc import Set as AbstractSet
 
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments, engine_shares, fit_added_holders
 from kvtierd.plan.changes.digest import with_files_digest
-from kvtierd.plan.docker import IMAGE_CANN_HOME
 from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.engines.context import build_engine_context
 from kvtierd.plan.engines.environment import with_environment_and_home
@@ -27,7 +26,6 @@ from kvtierd.plan.gateways.models import served_names
 from kvtierd.plan.hidden_values import with_hidden_values
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.memcache.crash_purge import why_crash_purges
-from kvtierd.plan.memcache.launcher import build_memcache_launcher
 from kvtierd.plan.memcache.limits import (
     check_running_world_size,
     fit_settings_to_release,
@@ -35,6 +33,7 @@ from kvtierd.plan.memcache.limits import (
     needs_tight_ceilings,
 )
 from kvtierd.plan.memcache.minimums import note_minimums
+from kvtierd.plan.memcache_units import plan_memcache_units
 from kvtierd.plan.model import (
     Ceilings,
     HugepagePlan,
@@ -50,7 +49,6 @@ from kvtierd.plan.network.closed_ports import engines_for_peers, note_needless_n
 from kvtierd.plan.network.direct import (
     alias_name,
     check_direct,
-    is_direct_cluster,
     plan_direct,
     uses_alias,
 )
@@ -69,17 +67,10 @@ from kvtierd.plan.pool.memory import (
 )
 from kvtierd.plan.pool.resize import fit_to_running
 from kvtierd.plan.remarks import Remarks
-from kvtierd.plan.runner.homes import homes_directory
 from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.plan.units import (
-    ENDPOINT_ID,
-    LEASE_FILE,
-    META_ID,
-    endpoint_unit,
     engine_id,
-    meta_unit,
     pool_id,
-    pool_unit,
 )
 from kvtierd.plan.validation.cards import check_devices, with_card_remarks
 from kvtierd.plan.validation.cluster import check_cluster
@@ -197,7 +188,7 @@ def _run_planning_pass(
         check_direct(node.settings, node.version, node.remarks)
         memcache = _plan_memcache_conf(node, pool, adjustments, ssd)
         files = memcache.render_files(node.remarks, a3=node.series == "A3")
-        units = _plan_memcache_units(node, memcache, hugepages=hugepages.pages > 0)
+        units = plan_memcache_units(node, memcache, hugepages=hugepages.pages > 0)
         if node.version and (why := why_crash_purges(node.settings, node.version)):
             node.remarks.note("pool.crash-purges", f"a crash of the MetaService empties the pool: {why}")
     else:
@@ -411,80 +402,6 @@ def _configured_gateway_ports(node: NodeContext) -> set[int]:
     return set(filter(None, (gateway.port, gateway.metrics_port))) if gateway else set()
 
 
-def _client_dependencies(node: NodeContext) -> tuple[str, ...]:
-    """Returns the ids of the local units that must be ready before a client of the pool starts.
-
-    That is the MetaService on a standalone node, and the endpoint in a cluster. There are none without a pool, or in a
-    cluster without endpoints.
-    """
-    if not node.settings.has_pool:
-        return ()
-    if is_direct_cluster(node.settings):
-        return ()  # the daemon waits for the master's MetaService
-    return (META_ID,) if node.standalone else (ENDPOINT_ID,)  # in a cluster the endpoint tracks the master
-
-
-def _plan_memcache_units(node: NodeContext, memcache: MemcacheConf, *, hugepages: bool) -> list[UnitSpec]:
-    """Returns the units of the MetaService and, where the node has them, of the endpoint and pool holders."""
-    address = memcache.address
-    pool = memcache.pool
-    tls = memcache.tls
-    units: list[UnitSpec] = []
-    launcher = build_memcache_launcher(
-        node.settings.meta,
-        node.inventory,
-        node.toolchain,
-        series=node.series,
-        protocol=pool.protocol,
-        install=node.install,
-        python=node.python,
-        start=node.resolve_start_environment(node.settings.meta),
-        homes=homes_directory(node.settings.paths.state),
-        directories=(node.conf_dir, f"{node.settings.paths.logs}/memcache"),
-    )
-    launcher = launcher.with_operator_env(node.settings.meta.env, node.remarks)
-    if node.settings.meta.endpoint == "relay":
-        units.append(endpoint_unit(node.toolchain, address, f"{node.conf_dir}/endpoint.json"))
-    elected = node.settings.cluster.mode in {"lease", "etcd"}
-    units.append(
-        meta_unit(
-            node.toolchain,
-            address,
-            launcher=launcher,
-            conf_path=f"{node.conf_dir}/mmc-meta.conf",
-            guard_file=f"{node.settings.paths.runtime}/{LEASE_FILE}" if elected else None,
-            tls=tls.http if tls is not None else None,
-            kill_silent_after_seconds=node.settings.meta.kill_silent_after_seconds,
-        )
-    )
-    if pool.placement == "standalone":
-        if launcher.container is not None and launcher.start.install is None and not node.emulated:
-            node.remarks.note(
-                "memcache.image-cann",
-                f"pool holders look for CANN in {IMAGE_CANN_HOME} of {launcher.container.image},"
-                " as engines in containers do; the driver's libraries are the host's",
-            )
-        units += [
-            pool_unit(
-                node.toolchain,
-                die,
-                launcher=launcher,
-                conf_path=f"{node.conf_dir}/{file}",
-                name=name,
-                emulated=node.emulated,
-                hugepages=hugepages,
-                after=_client_dependencies(node),
-                tls=tls is not None,
-                ssd=memcache.ssd,
-                ssd_failures=memcache.adjustments.ssd_failures,
-                dram_bytes=dram_bytes,
-                ready_within_seconds=node.settings.pool.ready_within,
-            )
-            for name, die, dram_bytes, file in pool_holders(pool, memcache.adjustments, memcache.ssd)
-        ]
-    return units
-
-
 def _plan_engines(
     node: NodeContext, memcache: MemcacheConf | None, skipped: AbstractSet[str]
 ) -> tuple[list[PlannedEngine], dict[str, str]]:
@@ -555,7 +472,7 @@ def _plan_engine_unit(node: NodeContext, engine: PlannedEngine, pool: PoolPlan) 
     unit = engine_unit(
         engine,
         node.toolchain,
-        holders or _client_dependencies(node),
+        holders or node.client_dependencies,
         directories=(*([node.conf_dir] if node.settings.has_pool else []), engine.context.work_dir),
         resources=engine_resources(engine.settings, node.inventory, node.remarks),
     )

@@ -16,14 +16,13 @@ from kvtierd.base.wording import unit_name
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineLaunch
 from kvtierd.plan.environment import merge_env
 from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.memcache_units import EMULATED_JOIN_SECONDS, JOIN_SECONDS
 from kvtierd.plan.model import LogProbe, NodePlan, Readiness, StopPolicy, UnitSpec
 from kvtierd.plan.network.addresses import reachable_address
 from kvtierd.plan.planner import make_plan
 from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.plan.units import (
     CONTAINER_STOP_SECONDS,
-    EMULATED_JOIN_SECONDS,
-    JOIN_SECONDS,
     SHARED_MEMORY,
     allocation_seconds,
 )

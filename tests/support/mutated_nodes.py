@@ -7,13 +7,13 @@ import os
 import sys
 
 if "kvtierd.daemon" in sys.orig_argv:
-    from kvtierd.plan import planner
+    from kvtierd.plan import memcache_units
 
-    def endpoint_unit(*arguments, make=planner.endpoint_unit):
+    def endpoint_unit(*arguments, make=memcache_units._endpoint_unit):
         unit = make(*arguments)
         return unit.model_copy(update={{"env": unit.env | {{"PYTHONPATH": os.path.dirname(__file__)}}}})
 
-    planner.endpoint_unit = endpoint_unit
+    memcache_units._endpoint_unit = endpoint_unit
     exec({in_daemon!r})
 if "kvtierd.endpoint" in sys.orig_argv:
     exec({in_endpoint!r})

@@ -10,11 +10,12 @@ from kvtierd.host.network import filter_still_listening
 from kvtierd.host.view import HostView
 from kvtierd.node.host_setup import count_owned_pages, load_stored_plan
 from kvtierd.node.planning.container_check import container_problems, with_container_problems
-from kvtierd.node.planning.inputs import inventory_of_this_host, plan_for
+from kvtierd.node.planning.inputs import inventory_of_this_host, make_toolchain
 from kvtierd.node.stores.adjustments import adjustments_file, read_adjustments
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import Ceilings, NodePlan, Note, PoolPlan
+from kvtierd.plan.planner import make_plan
 from kvtierd.plan.validation.cards import tolerate_known_card_refusals
 from kvtierd.plugins import PluginSet
 from kvtierd.settings import Settings
@@ -68,10 +69,12 @@ async def plan_this_host(
     use = await find_host_use(settings, inventory)
     inventory = use.inventory
     plan = await asyncio.to_thread(
-        lambda: plan_for(
+        lambda: make_plan(
             settings,
             inventory,
-            plugins,
+            plugins.bounded,
+            make_toolchain(settings),
+            gateways=plugins.gateways,
             node=node,
             master=master,
             owned_pids=use.owned_pids,

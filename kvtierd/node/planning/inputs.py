@@ -7,7 +7,6 @@ import contextlib
 import os
 import shutil
 import sys
-from collections.abc import Set as AbstractSet
 from importlib import resources
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,7 +21,6 @@ from kvtierd.emulator.build import ensure_driver, locate_driver
 from kvtierd.emulator.launch import prepare
 from kvtierd.emulator.memory import room_outside_shm_bytes, share_memory, shm_dir_for
 from kvtierd.errors import HostError, KvtierError, PluginError
-from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.environment import (
     SEARCH_PATHS,
     ascend_env,
@@ -32,7 +30,7 @@ from kvtierd.plan.environment import (
 )
 from kvtierd.plan.gateways.launch import GATEWAY_USER, admin_key_file
 from kvtierd.plan.inventory import Inventory
-from kvtierd.plan.model import Ceilings, NodePlan, PoolPlan
+from kvtierd.plan.model import NodePlan
 from kvtierd.plan.planner import make_plan
 from kvtierd.plan.runner.toolchain import UNIT_PATH, Emulation, Toolchain
 from kvtierd.plugins import PluginSet
@@ -298,34 +296,8 @@ def read_inventory(path: Path) -> Inventory:
 
 
 def plan_for(
-    settings: Settings,
-    inventory: Inventory,
-    plugins: PluginSet,
-    *,
-    node: str | None = None,
-    owned_pids: AbstractSet[int] = frozenset(),
-    owned_pages: int = 0,
-    master: str | None = None,
-    adjustments: Adjustments = NO_ADJUSTMENTS,
-    running: PoolPlan | None = None,
-    ceilings: Ceilings | None = None,
-    resize: bool = False,
-    earlier: NodePlan | None = None,
+    settings: Settings, inventory: Inventory, plugins: PluginSet, *, node: str | None = None
 ) -> NodePlan:
-    """Returns the plan of one node, made with this installation's programs and plugins."""
-    return make_plan(
-        settings,
-        inventory,
-        plugins.bounded,
-        make_toolchain(settings),
-        node=node,
-        owned_pids=owned_pids,
-        owned_pages=owned_pages,
-        master=master,
-        adjustments=adjustments,
-        running=running,
-        ceilings=ceilings,
-        resize=resize,
-        earlier=earlier,
-        gateways=plugins.gateways,
-    )
+    """Returns the plan of a node on which nothing runs yet, made with this installation's programs and plugins."""
+    toolchain = make_toolchain(settings)
+    return make_plan(settings, inventory, plugins.bounded, toolchain, node=node, gateways=plugins.gateways)

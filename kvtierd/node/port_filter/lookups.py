@@ -57,13 +57,18 @@ def find_container_uids(name: str, docker: str) -> set[int]:
 
     An image's ``USER``, an entrypoint that changes user, and a user namespace all show here.
     """
-    uids = set()
     pid = container_pid(name, docker)
-    with contextlib.suppress(psutil.Error):
-        first = psutil.Process(pid) if pid else None
-        for process in (first, *first.children(recursive=True)) if first else ():
-            with contextlib.suppress(psutil.Error):
-                uids.add(process.uids().effective)
+    if not pid:
+        return set()
+    try:
+        first = psutil.Process(pid)
+        processes = [first, *first.children(recursive=True)]
+    except psutil.Error:
+        return set()
+    uids = set()
+    for process in processes:
+        with contextlib.suppress(psutil.Error):  # it has ended meanwhile
+            uids.add(process.uids().effective)
     return uids
 
 

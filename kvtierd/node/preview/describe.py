@@ -76,15 +76,8 @@ def describe_change(
     notes += [problem.text for problem in plan.ssd.problems()] if plan.ssd else ()
     return pb.ReloadReply(
         changed_settings=setting_messages(differences),
-        new_units=changes.new_units,
-        removed_units=changes.removed_units,
-        stale_units=changes.stale_units,
-        changed_down_units=changes.changed_down_units,
-        cached_blocks=changes.cached_blocks,
-        cached_blocks_why=changes.cached_blocks_why,
+        **dataclasses.asdict(changes),
         key_changes=_describe_key_changes(node, plan, changes, differences),
-        pool_before_bytes=changes.pool_before_bytes,
-        pool_after_bytes=changes.pool_after_bytes,
         failing_requests=describe_failing_requests(
             node.plan, plan, changes, together, workers, renamed=renamed
         ),

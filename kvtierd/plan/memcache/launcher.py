@@ -10,9 +10,11 @@ from kvtierd.plan.docker import device_numbers_in_unit, docker_argv, docker_clie
 from kvtierd.plan.environment import ascend_env, memcache_env, merge_env, with_operator_env
 from kvtierd.plan.inventory import Inventory, MemcacheInstall, StartEnvironment
 from kvtierd.plan.model import Series
+from kvtierd.plan.node_context import NodeContext
 from kvtierd.plan.remarks import Remarks
-from kvtierd.plan.runner.homes import UnitHome
+from kvtierd.plan.runner.homes import UnitHome, homes_directory
 from kvtierd.plan.runner.toolchain import Toolchain
+from kvtierd.plan.units import CONTAINER_STOP_SECONDS
 from kvtierd.settings import MetaSettings
 
 
@@ -33,11 +35,6 @@ class MemcacheContainer:
     read_only: tuple[str, ...]
     inventory: Inventory
     series: Series
-
-    @property
-    def image(self) -> str:
-        """The image's name."""
-        return self.settings.image or ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -96,11 +93,10 @@ class MemcacheLauncher:
         devices: tuple[int, ...] = (),
         disks: tuple[str, ...] = (),
         directories: tuple[str, ...] = (),
-        stop_seconds: float,
     ) -> tuple[tuple[str, ...], dict[str, str]]:
         """Returns the argv and complete environment of a unit that runs ``command``, on the host or in docker.
 
-        ``name`` is the unit's id. ``devices``, ``disks``, ``directories`` and ``stop_seconds`` matter only in docker.
+        ``name`` is the unit's id. ``devices``, ``disks`` and ``directories`` matter only in docker.
         """
         home = UnitHome(f"{self.homes}/{name}", self.start)
         env = home.extend_env(env)
@@ -121,53 +117,33 @@ class MemcacheLauncher:
             directories=(*self.container.directories, *directories, home.directory),
             read_only=self.container.read_only,
             workdir=home.working_directory(),
-            stop_seconds=stop_seconds,
+            stop_seconds=CONTAINER_STOP_SECONDS,
         )
         return (*toolchain.prefix, *argv), docker_client_env(toolchain, inner)
 
 
-def build_memcache_launcher(
-    meta: MetaSettings,
-    inventory: Inventory,
-    toolchain: Toolchain,
-    *,
-    series: Series,
-    protocol: str,
-    install: MemcacheInstall | None,
-    python: str,
-    start: StartEnvironment,
-    homes: str,
-    directories: tuple[str, str],
-) -> MemcacheLauncher:
-    """Builds the launcher that the settings ask for.
-
-    Args:
-        meta: the settings.
-        inventory: the host.
-        toolchain: our own programs.
-        series: the hardware.
-        protocol: MemCache's transport.
-        install: the MemCache of the host, for ``runner`` "host".
-        python: the host's interpreter, likewise.
-        start, homes: as in ``MemcacheLauncher``.
-        directories: of MemCache's files and of its logs; a container gets them as mounts.
-    """
+def build_memcache_launcher(node: NodeContext, protocol: str) -> MemcacheLauncher:
+    """Builds the launcher that the settings ask for. ``protocol`` is MemCache's transport."""
+    meta = node.settings.meta
+    inventory = node.inventory
+    toolchain = node.toolchain
+    start = node.resolve_start_environment(meta)
+    homes = homes_directory(node.settings.paths.state)
     # meta.home is where the run package is installed. It has nothing to do with the units' homes.
     home_program = f"{meta.home}/{inventory.machine}-linux/bin/mmc_meta_service"
     ascend = ascend_env(start, inventory)
     if meta.runner == "host":
-        env = memcache_env(toolchain, series, protocol, ascend, install)
+        env = memcache_env(toolchain, node.series, protocol, ascend, node.install)
         program = None
         if meta.runtime == "binary":
-            installed_program = install.executable if install else None
+            installed_program = node.install.executable if node.install else None
             program = installed_program or home_program
         # On the host, meta_env and pool_env are the same.
-        return MemcacheLauncher(python, program, env, env, start, homes, user=meta.user)
-    conf_dir, log_dir = directories
+        return MemcacheLauncher(node.python, program, env, env, start, homes, user=meta.user)
     libraries = tuple(f"{home}/{inventory.machine}-linux/lib64" for home in (meta.home, meta.fabric_home))
     package = MemcacheInstall(runtime="binary", home=meta.home, library_dirs=libraries)
     inside = package if meta.runtime == "binary" else None
-    pool_env = memcache_env(toolchain, series, protocol, ascend, inside or start.install)
+    pool_env = memcache_env(toolchain, node.series, protocol, ascend, inside or start.install)
     # The wheel's MetaService and a client without memory load nothing of the driver, so that LD_LIBRARY_PATH stays
     # the image's own.
     search = {"LD_LIBRARY_PATH": ":".join(libraries)} if inside else {}
@@ -181,10 +157,10 @@ def build_memcache_launcher(
         homes=homes,
         container=MemcacheContainer(
             settings=meta,
-            directories=(log_dir,),
-            read_only=(conf_dir, str(PurePosixPath(toolchain.run_meta_script).parent)),
+            directories=(f"{node.settings.paths.logs}/memcache",),
+            read_only=(node.conf_dir, str(PurePosixPath(toolchain.run_meta_script).parent)),
             inventory=inventory,
-            series=series,
+            series=node.series,
         ),
         user=meta.user,
     )

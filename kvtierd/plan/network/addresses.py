@@ -63,30 +63,26 @@ def plan_addresses(
     )
     server_port = meta.port
     server_store_port = meta.config_store_port
-    metrics_port = meta.metrics_port or DEFAULT_METRICS_PORT
     if relay:
-        server_port = _claim_backend_port(
+        server_port = _claim_meta_port(
             ports,
             meta.backend_port,
-            meta.port,
+            meta.port + 1,
             "MetaService behind the endpoint",
             "[meta] backend_port",
             configured,
         )
-        server_store_port = _claim_backend_port(
+        server_store_port = _claim_meta_port(
             ports,
             meta.backend_config_store_port,
-            meta.config_store_port,
+            meta.config_store_port + 1,
             "config store behind the endpoint",
             "[meta] backend_config_store_port",
             configured,
         )
-    if meta.metrics_port:
-        ports.claim(metrics_port, META_ID, "MetaService HTTP", setting="[meta] metrics_port")
-    else:
-        metrics_port = ports.claim_default(
-            metrics_port, META_ID, "MetaService HTTP", setting="[meta] metrics_port", avoid=configured
-        )
+    metrics_port = _claim_meta_port(
+        ports, meta.metrics_port, DEFAULT_METRICS_PORT, "MetaService HTTP", "[meta] metrics_port", configured
+    )
     return MetaAddress(
         client_meta_url=f"tcp://{bracket_ipv6(dial)}:{meta.port}",
         client_config_store_url=f"tcp://{bracket_ipv6(dial)}:{meta.config_store_port}",
@@ -203,13 +199,13 @@ def reachable_address(settings: Settings, node: str) -> str:
     return node_address(settings.cluster, node)
 
 
-def _claim_backend_port(
-    ports: PortPlan, wanted: int | None, front_port: int, purpose: str, setting: str, configured: set[int]
+def _claim_meta_port(
+    ports: PortPlan, wanted: int | None, default: int, purpose: str, setting: str, configured: set[int]
 ) -> int:
-    """Claims and returns a port of the MetaService: ``wanted`` if set, else a free one above ``front_port``."""
+    """Claims and returns a port of the MetaService: ``wanted`` if set, else a free one from ``default`` on."""
     if wanted:
         return ports.claim(wanted, META_ID, purpose, setting=setting)
-    return ports.claim_default(front_port + 1, META_ID, purpose, setting=setting, avoid=configured)
+    return ports.claim_default(default, META_ID, purpose, setting=setting, avoid=configured)
 
 
 def _link_ports(meta: MetaSettings, pool: PoolPlan) -> range:

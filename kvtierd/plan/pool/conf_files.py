@@ -153,7 +153,7 @@ class MemcacheConf:
         Without a MemCache version, it returns only the endpoint's files.
         """
         version = self.version
-        # planner._plan_memcache_units and kvtierd.node.stores.plan repeat some of these file names.
+        # kvtierd.plan.memcache_units and kvtierd.node.stores.plan repeat some of these file names.
         files: list[FileSpec] = []
         if self.settings.meta.endpoint == "relay":
             files.append(self._file_in_conf_dir("endpoint.json", self._render_endpoint_json()))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from kvtierd.base.wording import pluralize
 from kvtierd.mmc_conf.sizes import MAX_SIZE_BYTES, alignment_bytes
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.hardware import needs_hugepages, series_defaults
@@ -81,7 +82,7 @@ def plan_pool(
     if rank_bytes == 0:
         remarks.refuse(
             "pool.too-small",
-            f"{format_size(pool.dram)} over {_format_rank_count(providers)} is less than one alignment unit"
+            f"{format_size(pool.dram)} over {pluralize(providers, 'rank')} is less than one alignment unit"
             f" of {format_size(step_bytes)} each",
             f'give at least dram = "{format_size(step_bytes * providers).replace(" ", "")}"',
         )
@@ -95,7 +96,7 @@ def plan_pool(
     if rank_bytes and capacity_bytes != pool.dram:
         remarks.note(
             "pool.aligned-down",
-            f"{format_size(pool.dram)} over {_format_rank_count(providers)} is aligned down to"
+            f"{format_size(pool.dram)} over {pluralize(providers, 'rank')} is aligned down to"
             f" {format_size(rank_bytes)} each"
             f" ({protocol} needs multiples of {format_size(step_bytes)}): the pool has {format_size(capacity_bytes)},"
             f" {format_size(pool.dram - capacity_bytes)} stay unused",
@@ -171,10 +172,6 @@ def total_pool_bytes(pool: PoolPlan) -> int:
 
 def _divide_up(size_bytes: int, piece_bytes: int) -> int:
     return (size_bytes + piece_bytes - 1) // piece_bytes
-
-
-def _format_rank_count(count: int) -> str:
-    return "1 rank" if count == 1 else f"{count} ranks"
 
 
 def _choose_world_size(

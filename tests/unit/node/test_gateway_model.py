@@ -9,7 +9,7 @@ from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.cluster.peers.facts import EngineKeys, NodeFacts
 from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.errors import PlanError
-from kvtierd.node.gateway_model import refuse_gateway_without_engines
+from kvtierd.node.applying.refusals import refuse_gateway_without_engines
 from kvtierd.node.state import PlanState
 from kvtierd.settings import Settings
 from tests.support.mentions import InOrder, raises_code
