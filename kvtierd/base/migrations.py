@@ -9,11 +9,10 @@ Keep the imports light: the shim of a unit imports this.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from kvtierd.base.state_file import Content
 
 _MAX_PORT = 65535

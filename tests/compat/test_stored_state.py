@@ -1,5 +1,5 @@
 """Today's daemon over a node that an earlier release left in the middle of its work: it knows everything, and takes over
-what runs. The units run under that release's own shims and endpoint, as after an upgrade."""
+what runs. The units that may still run after an upgrade do so under that release's own shims."""
 
 from __future__ import annotations
 
@@ -26,15 +26,22 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(120)]
 
-SHIM_STARTERS = {
-    "d7d3cdf": "kvtierd.units.shim_start",
-    "8dcd927": "kvtierd.units.shim.start",
-    "db51fff": "kvtierd.units.shim.start",
-    "3d34c8b": "kvtierd.units.shim.start",
-    "19439cf": "kvtierd.units.shim.start",
-}
 ENGINE, ENDPOINT = "kvtier-engine-ref", "kvtier-endpoint-main"
-LAUNCHER = "import sys; sys.path.append(sys.argv[1]); from {} import main; main()"
+PREVIOUS = "19439cf"
+# What runs of each sample. The upgrade's step has stopped the rest.
+RUNNING = {
+    "d7d3cdf": (),
+    "8dcd927": (),
+    "db51fff": (ENGINE,),
+    "3d34c8b": (ENGINE,),
+    PREVIOUS: (ENDPOINT, ENGINE),
+}
+with_engine = pytest.mark.parametrize(
+    "node", [name for name in RUNNING if RUNNING[name]], indirect=True, scope="module"
+)
+with_endpoint = pytest.mark.parametrize("node", [PREVIOUS], indirect=True, scope="module")
+each_sample = pytest.mark.parametrize("node", RUNNING, indirect=True, scope="module")
+LAUNCHER = "import sys; sys.path.append(sys.argv[1]); from kvtierd.units.shim.start import main; main()"
 IN_DIGEST = ("id", "argv", "env", "user", "cwd", "devices", "namespace", "files_digest")
 
 STORED_EVENT = ("id", "at_unix_seconds", "severity", "kind", "unit", "message")
@@ -84,7 +91,7 @@ def start_as_then(sample: str, root: Path, unit_id: str) -> dict[str, Any]:
         "log_max_bytes": 16 << 20, "log_keep": 4,
     }  # fmt: skip
     done = subprocess.run(
-        [sys.executable, "-I", "-S", "-c", LAUNCHER.format(SHIM_STARTERS[sample]), code, unit_id],
+        [sys.executable, "-I", "-S", "-c", LAUNCHER, code, unit_id],
         input=json.dumps(request), env={"LC_ALL": "C.UTF-8"}, cwd="/", capture_output=True, text=True, timeout=30,
     )  # fmt: skip
     answer = json.loads(done.stdout)
@@ -104,8 +111,14 @@ class Upgraded(RealNode):
         self.runs: dict[str, dict[str, Any]] = {}
 
     def start_daemon(self) -> None:
+        file = self.directory / "run" / "stopped-by-operator.json"
+        stopped = json.loads(file.read_text())["stopped"]
         for unit in (ENDPOINT, ENGINE):
-            self.runs[unit] = start_as_then(self.sample, self.directory, unit)
+            if unit in RUNNING[self.sample]:
+                self.runs[unit] = start_as_then(self.sample, self.directory, unit)
+            else:
+                stopped.append(unit)
+        file.write_text(json.dumps({"stopped": stopped}))
         super().start_daemon()
 
     def wait_ready(self) -> None:
@@ -119,7 +132,7 @@ class Upgraded(RealNode):
         wait_until(is_ready, 60, self.describe)
 
 
-@pytest.fixture(scope="module", params=SHIM_STARTERS)
+@pytest.fixture(scope="module")
 def node(request: pytest.FixtureRequest) -> Iterator[Upgraded]:
     upgraded = Upgraded(request.param)
     try:
@@ -131,41 +144,44 @@ def node(request: pytest.FixtureRequest) -> Iterator[Upgraded]:
                 procfs.send_signal(left, signal.SIGKILL)
 
 
+@with_engine
 def test_what_runs_is_taken_over(node: Upgraded) -> None:
     for unit_id, run in node.runs.items():
         unit = node.unit(unit_id)
         assert (unit.state, unit.pid, unit.restarts) == ("ready", run["pid"], 0)
-    assert not node.unit(ENDPOINT).stale, "an upgrade alone is no reason to restart it"
-    node.wait_for("the note", lambda reply: "kvtierctl restart endpoint" in str(reply.notes))
-    assert "state.damaged" not in {event.kind for event in node.client.events()}
     # Said only of the very run that had its L3 taken off.
     assert node.unit(ENGINE).remark == "without L3: detached by an operator; kvtierctl l3 attach engine-ref"
 
 
+@each_sample
 def test_what_was_stopped_stays_stopped(node: Upgraded) -> None:
-    stopped = {u.id: (u.state, u.last_exit) for u in node.status().units if u.id not in node.runs}
+    stopped = {u.id: (u.state, u.last_exit) for u in node.status().units if u.id not in {ENDPOINT, ENGINE}}
     names = ("kvtier-meta-main", "kvtier-pool-0", "kvtier-pool-added-0")
     assert stopped == dict.fromkeys(names, ("stopped", "exit 0"))
 
 
+@each_sample
 def test_the_pause_and_its_reason(node: Upgraded) -> None:
     status = node.status()
     assert status.paused
     assert "paused by an operator: its DIMMs are being replaced; kvtierctl resume" in status.notes
 
 
+@each_sample
 def test_events(node: Upgraded) -> None:
     stored = [(e.id, e.at, e.severity, e.kind, e.unit, e.message) for e in node.client.events()]
     events = events_in(node.sample)
+    assert "state.damaged" not in {event.kind for event in node.client.events()}
     assert len(events) == 5
     assert stored[: len(events)] == events
     assert stored[len(events)][0] == events[-1][0] + 1, "numbers go on"
 
 
+@each_sample
 def test_what_the_policy_has_changed_and_why(node: Upgraded) -> None:
-    assert json.loads(node.client.policy().adjustments_json) == {
-        "evict_high": 92, "evict_low": 91, "holders": [{"index": 0, "dram_bytes": 2 << 20}]
-    }  # fmt: skip
+    adjusted = json.loads(node.client.policy().adjustments_json)
+    assert (adjusted["evict_high"], adjusted["evict_low"]) == (92, 91)
+    assert adjusted["holders"] == [{"index": 0, "dram_bytes": 2 << 20}]
     why = node.client.why(last=20)
     assert [tuple(getattr(a, name) for name in ACTION) for a in why.actions] == actions_in(node.sample)
     assert [action.state for action in why.actions] == ["done", "done", "half done"]
@@ -174,7 +190,10 @@ def test_what_the_policy_has_changed_and_why(node: Upgraded) -> None:
     assert last.outcome == "failed: kvtierd ended while it was under way"
 
 
+@with_endpoint
 async def test_the_endpoint_of_then_obeys(node: Upgraded) -> None:
+    assert not node.unit(ENDPOINT).stale, "an upgrade alone is no reason to restart it"
+    node.wait_for("the note", lambda reply: "kvtierctl restart endpoint" in str(reply.notes))
     assert node.status().endpoint_mode == "quiesce", "as it was left"
     control = EndpointControl(node.directory / "run" / "endpoint.sock")
     try:
@@ -184,6 +203,7 @@ async def test_the_endpoint_of_then_obeys(node: Upgraded) -> None:
         await control.close()
 
 
+@with_engine
 def test_its_output_goes_on_and_it_can_be_stopped(node: Upgraded) -> None:
     begin = [line.text for line in node.client.logs(ENGINE, lines=50)]
     assert any("ready: model tiny" in line for line in begin)

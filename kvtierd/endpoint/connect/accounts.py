@@ -67,7 +67,7 @@ def _has_mounted(pid: int, directory: str) -> bool:
 
 
 def _runs_own_program(process: Stat) -> bool:
-    """Returns whether the process is a shim, or a Python that runs kvtierd or kvtierctl as its script or module."""
+    """Returns whether the process is a shim, or a Python whose script or module is kvtierd or kvtierctl."""
     if process.comm == SHIM_NAME:
         return True
     interpreter, *arguments = _read_process_file(process.pid, "cmdline").split("\0")

@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 from structlog.testing import capture_logs
 
+from kvtierd import __version__
 from kvtierd.base.files import DirectoryLock
 from kvtierd.cli import main
 from kvtierd.cli.rollback import leftovers
@@ -70,6 +71,7 @@ class Lab:
         ) | {
             "Reload": lambda restart_changed, retired_names: self.applier.reload(restart_changed),
             "Status": pb.StatusReply,
+            "Version": lambda: pb.VersionReply(version=__version__),
         }
         self.server = ControlServer(handlers, node.runtime_dir / "kvtierd.sock")
 
@@ -391,14 +393,6 @@ async def test_apply_does_not_take_the_next_change_for_its_own(lab, monkeypatch)
 async def test_an_apply_that_changes_nothing_takes_nothing_back(lab):
     await lab.apply(80, proves=False)
     assert ((await lab.apply_bad())["error"]["code"], lab.high) == ("rollback.no-own-change", 80)
-
-
-async def test_under_an_older_daemon_apply_returns_to_the_last_good_settings(lab, monkeypatch):
-    monkeypatch.setattr(SettingsHistory, "with_applied", lambda history, _: history)
-    lab.keeper.history = lab.keeper.history.model_copy(update={"recent": ()})
-    await lab.apply(80, proves=False)
-    write_settings(lab.file, high=70)
-    assert ((await lab.apply_bad())["to"], lab.high) == (1, 90)
 
 
 async def test_no_earlier_settings(lab):

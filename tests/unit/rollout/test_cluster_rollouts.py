@@ -60,7 +60,9 @@ class Host:
     def reload(self, value, **env):
         node = self.node
         engine = EngineSettings(name="e", plugin="x", env={"VALUE": value} | env, **self.engine)
-        cluster = SimpleNamespace(peers=[SimpleNamespace(name=name) for name in self.peers])
+        cluster = SimpleNamespace(
+            peers=[SimpleNamespace(name=name, address="127.0.0.1") for name in self.peers]
+        )
         node.settings = node.settings.model_copy(update={"engine": (engine,), "cluster": cluster})
         spec = unit_spec(UNIT, argv=(value, self.name), env=env)
         node.plan = node.plan.model_copy(update={"node": self.name, "units": (spec,)})
@@ -92,7 +94,7 @@ class Host:
         self.runs_with, _ = (await self.starts.choose_spec(self.node.plan.unit(UNIT))).argv
         run = str(next(RUNS))
         if self.runs_with.startswith("bad") and not self.world.mended:
-            self.node.supervisor.show(UNIT, "failed", run, None, "out of memory; trying again cannot help: x")
+            self.node.supervisor.show(UNIT, "failed", run, None, "out of memory")
         else:
             self.node.supervisor.show(UNIT, "starting" if self.runs_with == "slow" else "ready", run)
 
