@@ -15,7 +15,6 @@ import weakref
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvtierd.base.memory_file import create_memory_file
 from kvtierd.endpoint.relay.accounting import ACCESS_TIME
 from kvtierd.memcache.framing import HEADER, HEADER_BYTES
 
@@ -23,6 +22,8 @@ RING_BYTES = 16 * 1024 * 1024  # more than any frame
 MAX_UNREAD_BYTES = RING_BYTES - 1024 * 1024  # the rest may be being overwritten
 OPEN_SECONDS = 3.0
 _WRITTEN_BYTES_FIELD = struct.Struct("Q")
+
+_MFD_CLOEXEC = 1
 
 
 class AccessLog:
@@ -102,3 +103,21 @@ class AccessLogReader:
             _, opcode, body_bytes, _, _ = HEADER.unpack_from(data, at)
             end = at + HEADER_BYTES + body_bytes
             yield ACCESS_TIME.unpack_from(data, at - ACCESS_TIME.size)[0], opcode, data[at:end]
+
+
+# -- Makes a file that exists in memory only.
+
+
+def create_memory_file(name: str) -> int:
+    """Returns the descriptor of a new file from memfd_create(2), closed on exec. Raises ``OSError``.
+
+    A Python that was built for an old C library, as conda's is, lacks the call and uses ctypes.
+    """
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name)
+    import ctypes
+
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), _MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor

@@ -47,8 +47,7 @@ What a daemon does in a cluster:
   waiting); purge; ``serve`` and ``admit all`` on the master, then on the others.
 - ``quiesce`` and ``cut`` on the master only: they reach the clients of all nodes.
 - ``stranded`` above 0: restart those fenced processes (``clients[].stranded``), pool holders at once.
-- ``drop_peer`` on the master when a node is known to be dead, so that its memory leaves the pool before ``hop_seconds``
-  are over. Never for a node that is only out of reach: its memory cannot come back after that.
+- It never sends ``drop_peer``, which is for fault tests: the node's memory cannot come back after that.
 - ``reload`` when the configuration file has other ``peers``; anything else in it needs a restart. ``state_file`` should be
   on a disk that outlives a reboot, because it has the highest epoch.
 """

@@ -3,27 +3,33 @@
 from __future__ import annotations
 
 import functools
+import secrets
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.http import fetch_text
 from kvtierd.base.problems import Problem, ProblemKind
-from kvtierd.base.tasks import Job, next_tick
+from kvtierd.base.state_file import StateFile
+from kvtierd.base.state_formats import LOG_TAGS
+from kvtierd.base.tasks import Job, next_tick, suppress_and_log
 from kvtierd.base.wording import unit_name
 from kvtierd.cluster.peers.facts import Incident
 from kvtierd.engines.benefit.watch import BenefitWatch
 from kvtierd.engines.handovers import HandoverWatch
 from kvtierd.engines.hangs.watch import HangWatch
 from kvtierd.engines.load_evidence import LoadEvidence
-from kvtierd.engines.log_tags import LogTags
 from kvtierd.engines.output import OutputObserver, watch_output
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget, TimedObservation
+from kvtierd.errors import StateError
 from kvtierd.node.state import Node
-from kvtierd.plan.engine import EngineObservation
-from kvtierd.plan.model import NodePlan
+from kvtierd.plan.docker import with_passed_variable
+from kvtierd.plan.engine import EngineDriver, EngineObservation
+from kvtierd.plan.model import NodePlan, UnitSpec
+from kvtierd.plan.record import Record
 from kvtierd.pool.link import PoolLink
+from kvtierd.units.output.client_text import LOG_TAG_BYTES, format_log_tag
 
 METRICS_UNREADABLE = ProblemKind("engine.metrics-unreadable", "An engine's metrics cannot be read.")
 OUTPUT_UNREADABLE = ProblemKind("engine.output-unreadable", "An engine's plugin fails to read its output.")
@@ -150,3 +156,41 @@ class EngineMonitor:
         self.hangs.cancel()
         self._scraping.cancel()
         await self.lines.close()
+
+
+# -- Gives each run of an engine a random tag, which its logger writes before every record.
+#
+# Clients cannot read the log. So a line with the tag comes from the logger, whatever line breaks a request holds.
+
+
+class _StoredTags(Record):
+    tags: dict[str, str] = {}  # noqa: RUF012 - by unit
+
+
+class LogTags:
+    """The tag of each unit's last start. A tag is no part of the plan, so it makes no unit stale."""
+
+    def __init__(self, directory: Path, report_damage: Callable[[str], object]) -> None:
+        self._file = StateFile(directory / LOG_TAGS.name, LOG_TAGS, report_damage)
+        self._tags = dict(self._file.load(_StoredTags.from_stored, _StoredTags()).tags)
+
+    def tag_of(self, unit_id: str) -> str:
+        """Returns the unit's tag, or "" if it has never had a tag."""
+        return self._tags.get(unit_id, "")
+
+    def add_new_tag(self, spec: UnitSpec, driver: EngineDriver | None) -> UnitSpec:
+        """Creates and stores a new tag, and returns the specification with the tag after the operator's log prefix.
+
+        Nothing changes if the driver has no variable for a prefix, or if the operator has set that to "".
+        """
+        variable = getattr(driver, "log_prefix_variable", "")
+        operator_wants_no_prefix = spec.env.get(variable) == ""
+        if not variable or operator_wants_no_prefix:
+            return spec
+        tag = format_log_tag(secrets.token_bytes(LOG_TAG_BYTES))
+        self._tags[spec.id] = tag
+        with suppress_and_log("save the log tags", StateError):  # the status reports a full directory
+            self._file.write({"tags": self._tags})
+        env = {**spec.env, variable: spec.env.get(variable, "") + tag}
+        argv = with_passed_variable(spec.argv, variable)
+        return spec.model_copy(update={"argv": argv, "env": env, "planned_digest": spec.digest})

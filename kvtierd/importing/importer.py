@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+import os
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 from pydantic import ValidationError
 
 from kvtierd.command_lines.imported import EngineCommand
-from kvtierd.importing.cann import preserve_cann_home
-from kvtierd.importing.cards import convert_to_logical_devices, keep_spare_cards, set_cpus_from_numa_nodes
+from kvtierd.host.npu.ascend import DEFAULT_HOME
 from kvtierd.importing.differences import Difference, find_differences, planned_env
 from kvtierd.importing.engine import LOCAL_CONF_VARIABLE, EngineTable, build_engine_table, read_engine_file
 from kvtierd.importing.found_engine import FoundEngine, unknown_input_error
@@ -22,14 +22,20 @@ from kvtierd.importing.ranks import compare_ports, join_ranks
 from kvtierd.importing.rights import restrict_to_author, sanitize_for_inventory
 from kvtierd.node.planning.inputs import plan_for
 from kvtierd.node.planning.writable_programs import with_program_warnings
-from kvtierd.plan.environment import find_start_environment, is_search_path
-from kvtierd.plan.inventory import Inventory
+from kvtierd.plan.environment import find_start_environment, is_search_path, normalize_cann_home
+from kvtierd.plan.inventory import Inventory, Npu, NumaNode
 from kvtierd.plan.model import NodePlan
+from kvtierd.plan.runner.device_files import die_paths, driver_number, driver_numbers
 from kvtierd.plan.units import engine_id
+from kvtierd.plan.validation.card_numbers import claimed_dies
 from kvtierd.plugins import PluginSet
+from kvtierd.quantities import format_cpu_list, parse_cpu_list
 from kvtierd.settings import Settings
 
 _TRIAL_POOL = "64GiB"  # any size will do: the trial's refusals are not looked at
+
+_HOME_VARIABLES: Final = ("ASCEND_HOME_PATH", "ASCEND_TOOLKIT_HOME")
+_USUAL_HOMES: Final = (f"{DEFAULT_HOME}/cann", f"{DEFAULT_HOME}/ascend-toolkit/latest")
 
 
 @dataclasses.dataclass(slots=True)
@@ -313,3 +319,115 @@ def _compare_with_plan(engine: EngineTable, plan: NodePlan, plugins: PluginSet) 
         engine.remarks.append("it cannot be planned, so its command is not compared")
         return []
     return [*compare_ports(engine, unit), *find_differences(engine, planned.options, planned_env(unit))]
+
+
+# -- Gives an imported engine the CANN toolkit that it has run with. Blocking.
+
+
+def preserve_cann_home(engine: EngineTable, default_home: str | None) -> None:
+    """Sets ``cann_home`` in the engine's table, with a remark, unless the engine would get its toolkit anyway.
+
+    A toolkit in a container, or one whose path is decided when the script runs, gets only a remark that it may be lost.
+    ``default_home`` is the home of the host's default toolkit.
+    """
+    found = engine.found
+    if found.container is not None:
+        engine.remarks += [
+            f"it gets its image's default CANN; if {home} is another one, make that the image's default"
+            for home in found.sourced_cann
+            if home not in _USUAL_HOMES
+        ]
+        return
+    homes = found.sourced_cann or _find_home_in_variables(found)
+    # A script that names a version means that one, also after a newer one is installed.
+    names_version = any(home not in _USUAL_HOMES for home in found.sourced_cann)
+    if not names_version and all(_is_default_toolkit(home, default_home) for home in homes):
+        return
+    home, *others = homes
+    if others or not home.startswith("/") or "$" in home:
+        engine.remarks.append(
+            f"its CANN is in {' or '.join(homes)}, which is decided when the script runs; it gets the host's newest"
+            " unless you write the absolute path as cann_home in [[engine]]"
+        )
+        return
+    engine.table["cann_home"] = home
+    engine.remarks.append(
+        f"it keeps the CANN in {home}; without cann_home it would get the host's newest ({default_home or 'none was found'})"
+    )
+
+
+def _find_home_in_variables(engine: FoundEngine) -> tuple[str, ...]:
+    """Returns the CANN home that the engine's variables name, as a tuple of one; empty if they name none."""
+    for name in _HOME_VARIABLES:
+        if value := engine.env.get(name):
+            return (normalize_cann_home(value),)
+    return ()
+
+
+def _is_default_toolkit(home: str, default_home: str | None) -> bool:
+    """Returns whether ``home`` is the host's default toolkit, or a usual path that no longer exists.
+
+    On a host without a toolkit (``None``), every usual path counts as the default.
+    """
+    if default_home is None:
+        return home in _USUAL_HOMES
+    # Scripts keep the usual path of an earlier release. That line fails, and the login's CANN is used.
+    is_outdated = home in _USUAL_HOMES and os.access(default_home, os.F_OK) and not os.access(home, os.F_OK)
+    return is_outdated or os.path.realpath(home) == os.path.realpath(default_home)
+
+
+# -- Gives imported engines the cards of their old containers, and the CPUs of their NUMA nodes.
+
+
+def convert_to_logical_devices(engines: Sequence[EngineTable], npus: Sequence[Npu]) -> None:
+    """Replaces the driver's numbers in ``devices`` with logical ones, if a container limited the dies.
+
+    The numbers of device files are higher on a host that lacks a card.
+    """
+    logical = {driver_number(npu): npu.device for npu in npus}
+    for engine in engines:
+        if engine.dies is not None:
+            engine.table["devices"] = [logical.get(number, number) for number in engine.table["devices"]]
+
+
+def set_cpus_from_numa_nodes(engines: Sequence[EngineTable], nodes: Sequence[NumaNode]) -> None:
+    """Sets ``cpus`` for each engine that was bound to NUMA nodes, or adds a remark if this host lacks one."""
+    cpus_by_node = {node.node: node.cpus for node in nodes if node.cpus}
+    for engine in engines:
+        wanted = engine.found.numa_nodes
+        if not cpus_by_node.keys() >= set(wanted):
+            engine.remarks.append(
+                f"this host does not have all of the NUMA nodes {format_cpu_list(wanted)};"
+                " write their CPUs as cpus in [[engine]]"
+            )
+        elif wanted:
+            cpus = parse_cpu_list(",".join(cpus_by_node[node] for node in wanted))
+            engine.table["cpus"] = format_cpu_list(cpus)
+
+
+def keep_spare_cards(engines: Sequence[EngineTable], plan: NodePlan, npus: Sequence[Npu]) -> bool:
+    """Adds the unused cards of each old container to ``extra_devices``, so that the used ones keep their numbers.
+
+    Only one container can have a card, so those that ``plan`` gives to another are left out, and a card that several
+    engines could keep goes to the engine with the lowest cards. The engine gets a remark on kept and on lost cards.
+    Returns whether any card was added.
+    """
+    taken = {number for unit in plan.units for number in claimed_dies(unit)}
+    has_added = False
+    # The engine with the lowest cards comes first, since only that one can keep its numbers.
+    for engine in sorted(engines, key=lambda engine: max(engine.table["devices"], default=0)):
+        spare = set(engine.dies or ()).difference(driver_numbers(engine.table["devices"], npus))
+        if lost := spare & taken:
+            engine.remarks.append(
+                f"its container does not get {', '.join(die_paths(lost))}: each unit has its own container,"
+                " and only one can open a card"
+            )
+        if kept := spare - taken:
+            engine.table["extra_devices"] = [*die_paths(kept), *engine.table.get("extra_devices", ())]
+            engine.remarks.append(
+                "its container keeps cards that the engine does not use (extra_devices); no other unprivileged"
+                " container can open them"
+            )
+            taken |= kept
+            has_added = True
+    return has_added

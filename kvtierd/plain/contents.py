@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import PurePosixPath
+from typing import Final
 
 from kvtierd.base.secrets.redact import Redactor, secrets_in
 from kvtierd.command_lines.pool_args import with_pool_args
@@ -13,12 +14,32 @@ from kvtierd.plain.commands import PlainCommand, PlainNode, make_plain_command
 from kvtierd.plain.emulation import list_shared_directories, make_install_info
 from kvtierd.plain.guide import GUIDE_PLUGIN, compare_with_guide
 from kvtierd.plain.identity import make_identity_file
-from kvtierd.plain.memory import make_memory_script
 from kvtierd.plain.readme import format_readme, list_notes
-from kvtierd.plain.scripts import make_start_script
+from kvtierd.plain.scripts import make_script, make_start_script, quote
 from kvtierd.plain.settings import name_dropped_settings
-from kvtierd.plan.model import FileSpec
+from kvtierd.plan.model import FileSpec, HugepagePlan, NodePlan
+from kvtierd.plan.pool.memory import FABRIC_PROTOCOL
+from kvtierd.quantities import format_size
 from kvtierd.settings import Settings
+
+_RESERVE_FUNCTION: Final = """\
+reserve() {
+  local directory="$1" pages="$2" total free wanted got
+  total="$(cat "$directory/nr_hugepages")"
+  free="$(cat "$directory/free_hugepages")"
+  if [ "$free" -ge "$pages" ]; then
+    return
+  fi
+  wanted="$((total + pages - free))"
+  echo "$wanted" >"$directory/nr_hugepages"
+  echo "To give the pages back: echo $total >$directory/nr_hugepages"
+  got="$(cat "$directory/nr_hugepages")"
+  if [ "$got" -lt "$wanted" ]; then
+    echo "The kernel has only $got of $wanted pages. Free some memory, or reboot." >&2
+    exit 1
+  fi
+}
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -91,3 +112,31 @@ def _select_planned_files(commands: Sequence[PlainCommand], node: PlainNode) -> 
             content = content.replace(" Changes made here are overwritten.", "", 1)
         has_hidden_value = Redactor(node.plan.hidden_values).finds_known(content)
         yield file.model_copy(update={"content": content, "mode": "0600" if has_hidden_value else file.mode})
+
+
+# -- Writes the script that prepares the host's memory for the pool.
+
+
+def make_memory_script(plan: NodePlan, directory: str) -> FileSpec | None:
+    """Returns memory.sh; ``None`` if the pool needs no preparation."""
+    purpose = []
+    lines = []
+    has_fabric_holders = plan.pool.protocol == FABRIC_PROTOCOL and plan.pool.placement == "standalone"
+    if has_fabric_holders and not plan.emulated:
+        purpose.append("Drops the page cache and compacts memory, since the pool needs large free pieces.")
+        lines += ["sync", "echo 3 >/proc/sys/vm/drop_caches", "echo 1 >/proc/sys/vm/compact_memory"]
+    pages = plan.hugepages
+    if pages.pages:
+        purpose.append(
+            f"Adds hugepages of {format_size(pages.page_size_bytes)} until {pages.pages} are free."
+        )
+        lines += [_RESERVE_FUNCTION, *_format_reserve_calls(pages)]
+    purpose.append("Run it as root after each boot, while no pool runs.")
+    return make_script(directory, "memory", purpose, lines) if lines else None
+
+
+def _format_reserve_calls(pages: HugepagePlan) -> list[str]:
+    counts = {f"/sys/devices/system/node/node{node}": count for node, count in pages.per_numa_node.items()}
+    counts = counts or {"/sys/kernel/mm": pages.pages}
+    of_size = f"hugepages/hugepages-{pages.page_size_bytes // 1024}kB"
+    return [f"reserve {quote(f'{base}/{of_size}')} {quote(str(count))}" for base, count in counts.items()]

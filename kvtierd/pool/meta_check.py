@@ -8,11 +8,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 
+import psutil
+
 from kvtierd.base.http import TlsFiles
+from kvtierd.base.sockets import ALL_PORTS, listeners_on, socket_inodes
+from kvtierd.base.system_calls import system_call
 from kvtierd.errors import MemcacheError
 from kvtierd.host.containers import container_pid
 from kvtierd.memcache.health import Address, MetaObservation, check_meta_up
-from kvtierd.memcache.listening import listening_addresses
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.model import MemcacheTls
 
@@ -56,3 +59,38 @@ async def check_meta(
 def tls_files(tls: MemcacheTls | None) -> TlsFiles | None:
     """Returns the client certificate files for the MetaService's HTTP service; ``None`` without TLS."""
     return TlsFiles(**tls.http.model_dump()) if tls is not None and tls.http is not None else None
+
+
+# -- Lists the TCP addresses that a process listens on.
+#
+# MemCache silently binds its defaults when a conf key is misspelt, so only its sockets show the real addresses.
+
+
+@system_call
+def listening_addresses(pid: int) -> frozenset[tuple[str, int]]:
+    """Returns (address, port) of every listening TCP socket of a process and its children.
+
+    A process that has ended listens nowhere. Costs a few milliseconds.
+
+    Raises:
+        MemcacheError: Another user's process, which this user may not inspect (``memcache.listening``).
+    """
+    try:
+        process = psutil.Process(pid)
+        family = [process, *process.children(recursive=True)]
+    except psutil.NoSuchProcess:
+        return frozenset()
+    inodes: set[int] = set()
+    for member in family:
+        member_inodes = socket_inodes(member.pid)
+        if member_inodes is None:
+            raise MemcacheError(
+                f"cannot see on which ports process {member.pid} listens",
+                why="it belongs to another user",
+                hint="run kvtierd as root or as the user that runs MemCache",
+                code="memcache.listening",
+            )
+        inodes |= member_inodes
+    return frozenset(
+        (listener.address, listener.port) for listener in listeners_on(ALL_PORTS) if listener.inode in inodes
+    )

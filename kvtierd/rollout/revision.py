@@ -23,7 +23,6 @@ _NAME_KEY: Final = ".engine.name"
 # These differ between the engines of a model, and would keep two equal changes from being recognised.
 _PER_ENGINE_SETTINGS: Final = frozenset({_NAME_KEY, ".engine.port", ".engine.devices"})
 OPTION_COPY_STEM: Final = "old-config"
-OPTION_FILE_KEY: Final = ".engine.args.config"
 _FILTER_SETTINGS = {"allow_from", "client_users"}  # they are in force at once, and no part of a start
 _OPTIONS_PREFIX: Final = ".config"
 _HASH_CHARS: Final = 10

@@ -6,12 +6,18 @@ import asyncio
 import contextlib
 import os
 import signal
+import subprocess
+import sys
 import threading
+import time
+from collections.abc import Iterator
 from importlib import resources
+from pathlib import Path
 from typing import Final, NamedTuple
 
+from kvtierd.base.files import try_lock
 from kvtierd.base.wording import pluralize, unit_name
-from kvtierd.errors import HostError, KvtierError, PlanError
+from kvtierd.errors import HostError, KvtierError, PlanError, StateError
 from kvtierd.host.view import HostView
 from kvtierd.node.homes import prepare_home
 from kvtierd.node.host_setup import check_host, make_directories, sync_files
@@ -24,9 +30,9 @@ from kvtierd.plugins import PluginSet
 from kvtierd.pool.memory import SYNC_SECONDS
 from kvtierd.quantities import format_size
 from kvtierd.settings import Settings
+from kvtierd.settings.model import PathsSettings
 from kvtierd.trial import live_host, planning
 from kvtierd.trial.hugepages import CacheKeepingFiles, TrialHugepages
-from kvtierd.trial.locks import lock_workspace
 from kvtierd.trial.report import TrialReport, TrialStep
 from kvtierd.trial.resources import check_cards, check_free_memory
 from kvtierd.trial.starting import POLL_SECONDS, finish_despite_cancellation, start_unit
@@ -34,6 +40,8 @@ from kvtierd.trial.workspace import Workspace
 from kvtierd.workload.port_claims import PortClaims
 
 _ROUTE_NAMES: Final = {"direct": "direct", "relay": "endpoint"}
+
+WATCHDOG_SECONDS: Final = 180.0  # for a killed trial's watchdog to finish
 
 
 class _TrialPool(NamedTuple):
@@ -235,3 +243,73 @@ def _describe_success(unit: UnitSpec, plan: NodePlan) -> str:
     ranks = planning.count_ranks(unit)
     memory = f" with {format_size(ranks * rank_bytes)}" if plan.pool.is_provider(unit) else ""
     return f"{pluralize(ranks, 'rank')} joined{memory}; {pluralize(ranks, 'block')} written and read back"
+
+
+# -- Lets one trial at a time use a node's workspace, and gives that trial a watchdog.
+
+
+@contextlib.contextmanager
+def lock_workspace(paths: PathsSettings) -> Iterator[None]:
+    """Holds the workspace's locks during the block, with a watchdog process that cleans up if the trial is killed.
+
+    Raises ``StateError`` if another trial has the workspace, or it cannot be made.
+    """
+    runtime = Path(paths.runtime)
+    with contextlib.ExitStack() as stack:
+        try:
+            stack.enter_context(_make_missing_directories(Path(paths.state)))
+            stack.enter_context(_make_missing_directories(runtime))
+            stack.enter_context(_hold_lock_file(runtime / "trial.lock", wait_seconds=0))
+            shared_lock = stack.enter_context(
+                _hold_lock_file(runtime / "trial-workspace.lock", WATCHDOG_SECONDS)
+            )
+        except OSError as error:
+            raise StateError(
+                f"the trial cannot write to {error.filename}: {error.strerror}",
+                hint="run it as root, or correct [paths] in the settings",
+                code="trial.directory",
+            ) from error
+        watchdog = subprocess.Popen(
+            [sys.executable, "-P", "-m", "kvtierd.trial.watchdog", paths.state, paths.runtime],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            pass_fds=[shared_lock],
+            start_new_session=True,
+        )
+        stack.enter_context(watchdog)
+        stack.callback(watchdog.kill)
+        yield
+
+
+@contextlib.contextmanager
+def _make_missing_directories(directory: Path) -> Iterator[None]:
+    """Makes a directory and its parents, and afterwards removes those that are new and empty."""
+    missing = [path for path in (directory, *directory.parents) if not path.exists()]
+    directory.mkdir(parents=True, exist_ok=True)
+    try:
+        yield
+    finally:
+        with contextlib.suppress(OSError):  # a daemon has moved in
+            for path in missing:
+                path.rmdir()
+
+
+@contextlib.contextmanager
+def _hold_lock_file(file: Path, wait_seconds: float) -> Iterator[int]:
+    """Yields the locked file's descriptor, then deletes the file. Raises ``StateError`` after ``wait_seconds``."""
+    deadline = time.monotonic() + wait_seconds
+    while (descriptor := try_lock(file)) < 0:
+        if time.monotonic() >= deadline:
+            raise StateError(
+                "another trial runs on this host",
+                why=f"it holds {file}",
+                hint="wait for its end",
+                code="trial.busy",
+            )
+        time.sleep(0.1)
+    try:
+        yield descriptor
+    finally:
+        file.unlink(missing_ok=True)
+        os.close(descriptor)

@@ -25,7 +25,7 @@ from kvtierd.endpoint.state.machine import EndpointState
 from kvtierd.endpoint.state.saver import StateSaver
 from kvtierd.endpoint.targets import target_dict
 from kvtierd.engines import multi_host
-from kvtierd.engines.log_tags import LogTags
+from kvtierd.engines.monitor import LogTags
 from kvtierd.gateway.local import LocalGateway
 from kvtierd.host.disk_ledger import DiskLedger
 from kvtierd.host.hugepages.files import HugepageFiles

@@ -9,9 +9,9 @@ import pytest
 
 from kvtierd.base.http import kept_connections
 from kvtierd.errors import MemcacheError
-from kvtierd.memcache.listening import listening_addresses
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.model import HttpProbe
+from kvtierd.pool.meta_check import listening_addresses
 from kvtierd.units.probes import run_probe
 from tests.support.nodes import RealNode
 from tests.support.real_tier import RealTier

@@ -12,8 +12,8 @@ import pytest
 
 from kvtierd.errors import MemcacheError
 from kvtierd.memcache.health import ExpectedPool, MetaObservation, Verdict, check_meta_up, check_pool_ready
-from kvtierd.memcache.listening import listening_addresses
 from kvtierd.memcache.rest import MetaClient
+from kvtierd.pool.meta_check import listening_addresses
 from tests.support.real_tier import RealTier, Unit
 from tests.support.waiting import wait_until
 

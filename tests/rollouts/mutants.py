@@ -24,9 +24,8 @@ from kvtierd.rollout import (
     turn,
 )
 from kvtierd.rollout.attempts import AttemptTracker
-from kvtierd.rollout.follower_halts import FollowerHalts
 from kvtierd.rollout.good_settings import SettingsHistory
-from kvtierd.rollout.pending_changes import PendingChanges
+from kvtierd.rollout.pending_changes import FollowerHalts, PendingChanges
 from kvtierd.rollout.records import RolloutRecord, UnitRolloutRecord
 from kvtierd.rollout.renames import EngineRenames
 from kvtierd.rollout.restart_record import RestartRecord

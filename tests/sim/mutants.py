@@ -21,8 +21,7 @@ from kvtierd.cli import voters as verbs
 from kvtierd.cluster.election import epoch_store
 from kvtierd.cluster.election.candidate import Candidate
 from kvtierd.cluster.election.config import MAX_LEASE_SECONDS, ElectorConfig
-from kvtierd.cluster.election.elector import Elector
-from kvtierd.cluster.election.epoch_recovery import EpochRecovery
+from kvtierd.cluster.election.elector import Elector, EpochRecovery
 from kvtierd.cluster.election.epoch_store import EpochStore
 from kvtierd.cluster.election.messages import EpochState, LeaseLost, Persist, Send
 from kvtierd.cluster.election.voter import Voter

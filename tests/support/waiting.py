@@ -6,7 +6,7 @@ import os
 import time
 
 from kvtierd.errors import KvtierError
-from kvtierd.workload.progress_deadline import ProgressDeadline
+from kvtierd.workload.demo import ProgressDeadline
 
 PATIENCE_SECONDS = 30.0  # only a failing test waits this long
 SLOWEST_FACTOR = 5  # while the test's processes work, or wait for a processor

@@ -18,10 +18,9 @@ from typing import Any, TypeVar
 import structlog
 
 from kvtierd.base.clock import boottime_seconds, unix_seconds
-from kvtierd.base.tasks import BackgroundTasks
+from kvtierd.base.tasks import BackgroundTasks, spawn, suppress_and_log
 from kvtierd.cluster.coordinators.master_tracker import MasterTracker
 from kvtierd.cluster.coordinators.observer import cannot_promote_error
-from kvtierd.cluster.coordinators.outbox import Outbox
 from kvtierd.cluster.coordinators.successor import check_successor, wait_for_minimum_uptime
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.elector import Elector
@@ -53,6 +52,8 @@ SLOW_DISK_SECONDS = 1.0
 T = TypeVar("T")
 
 _log = structlog.get_logger(__name__)
+
+MAX_SENDS = 8  # unanswered, per voter; further messages are dropped, which the protocol tolerates
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -535,3 +536,51 @@ def elector_config(settings: ClusterSettings, node: str) -> ElectorConfig:
         ClusterError: They are not safe, or this node is no voter.
     """
     return ElectorConfig(settings.name, node, settings.voters, settings.lease)
+
+
+# -- Sends election messages, one task each, with a bounded number in flight per voter.
+
+
+class Outbox:
+    """Sends messages to voters and passes their replies to a callback.
+
+    Args:
+        answered: Takes each answer; may raise ``ClusterError`` when it is not wanted any more.
+    """
+
+    def __init__(
+        self, network: PeerNetwork, timeout_seconds: float, answered: Callable[[AnyMessage], None]
+    ) -> None:
+        self._network = network
+        self._timeout_seconds = timeout_seconds
+        self._on_answer = answered
+        # The receiver of each task in flight. A task is removed by a callback of the loop, never during ``cancel``.
+        self._sends: dict[asyncio.Task[None], str] = {}
+
+    def send(self, to: str, message: AnyMessage) -> None:
+        """Sends the message in the background, or drops it if ``MAX_SENDS`` to that voter are in flight.
+
+        The caller does not learn whether the message arrives.
+        """
+        if sum(receiver == to for receiver in self._sends.values()) >= MAX_SENDS:
+            return
+        task = spawn(f"sending an election message to {to}", self._send_and_forward_answers(to, message))
+        self._sends[task] = to
+        task.add_done_callback(lambda done: self._sends.pop(done, None))
+
+    async def flush(self, seconds: float) -> None:
+        """Waits for the messages in flight, for at most ``seconds``."""
+        if self._sends:
+            await asyncio.wait(list(self._sends), timeout=seconds)
+
+    def cancel(self) -> None:
+        """Cancels all sends in flight."""
+        for task in self._sends:
+            task.cancel()
+
+    async def _send_and_forward_answers(self, to: str, message: AnyMessage) -> None:
+        """Sends the message and passes each answer to the callback. A ``ClusterError`` is suppressed."""
+        # The link records the error, and the elector retries.
+        with suppress_and_log(f"sending an election message to {to}", ClusterError):
+            for answer in await self._network.elect(to, message, self._timeout_seconds):
+                self._on_answer(answer)

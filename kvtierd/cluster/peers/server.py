@@ -25,7 +25,6 @@ from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.cluster.election.messages import AnyMessage, LeaseRefusal, VoteRefusalReason
 from kvtierd.cluster.peers.events import events_to_wire
 from kvtierd.cluster.peers.facts import NodeFacts, PoolDrain
-from kvtierd.cluster.peers.handshakes import HandshakeMonitor
 from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import FailableReply, PeerLink
 from kvtierd.cluster.peers.logs import MAX_LINES, MAX_LOG_STREAMS, ReadLogs, line_to_wire
@@ -61,6 +60,10 @@ UNREAD_SECONDS = 2.0  # a call of which no message has come by then: too large, 
 Context = grpc.aio.ServicerContext[Any, Any]
 _Reply = TypeVar("_Reply", bound=FailableReply)
 _log = structlog.get_logger(__name__)
+
+CHECK_INTERVAL_SECONDS = 5.0  # a node calls as soon as it is connected
+MAX_ADDRESSES = 4096
+UNKNOWN_CALLER = "(unknown)"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -537,3 +540,54 @@ def _error_reply(reply_type: type[_Reply], error: KvtierError) -> _Reply:
 
 def _strip_port(address: str) -> str:
     return address.rpartition(":")[0] or address
+
+
+# -- Counts failed TLS handshakes, which gRPC does not report.
+#
+# They are inferred from handshakes that began (gRPC fetched the server certificate) and were not followed by a call.
+# So whatever in kvtierd connects to a peer must make a call, if only a health check.
+
+
+class HandshakeMonitor:
+    """Compares the number of handshakes with the number of callers.
+
+    Args:
+        begun: How many handshakes have begun so far.
+    """
+
+    def __init__(self, begun: Callable[[], int], refusals: RefusalCounter) -> None:
+        self._count_handshakes = begun
+        self._refusals = refusals
+        self._callers: dict[str, None] = {}
+        # Running totals: callers, handshakes begun by the previous check, and failures accounted for.
+        self._caller_count = 0
+        self._handshakes_at_last_check = 0
+        self._recorded_failures = 0
+
+    def record_call(self, address: str) -> None:
+        """Records a call from this address and port; a new address accounts for one successful handshake."""
+        if address in self._callers:
+            del self._callers[address]
+        else:
+            self._caller_count += 1
+            if len(self._callers) >= MAX_ADDRESSES:
+                del self._callers[next(iter(self._callers))]
+        self._callers[address] = None
+
+    async def run(self) -> None:
+        """Records failed handshakes every few seconds, until cancelled."""
+        while True:
+            await asyncio.sleep(CHECK_INTERVAL_SECONDS)
+            self.record_failures()
+
+    def record_failures(self) -> None:
+        """Records a refusal for each handshake that began before the previous check and has led to no call."""
+        missing = self._handshakes_at_last_check - self._caller_count
+        self._handshakes_at_last_check = self._count_handshakes()
+        for _ in range(min(missing - self._recorded_failures, 1000)):
+            self._refusals.record(
+                UNKNOWN_CALLER,
+                "no-handshake",
+                "TLS handshakes without a call: a missing or rejected certificate, or a port scan",
+            )
+        self._recorded_failures = max(self._recorded_failures, missing)

@@ -4,12 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator
+import dataclasses
+import grp
+import ipaddress
+import os
+import socket
+from collections.abc import Iterable, Iterator
 
+import psutil
+
+from kvtierd.base.accounts import OPERATORS_GROUP, find_account
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
+from kvtierd.errors import HostError
+from kvtierd.host.containers import container_pid
 from kvtierd.mmc_conf.urls import is_ip_address
-from kvtierd.node.port_filter import lookups
 from kvtierd.node.state import Node
 from kvtierd.node.stores.closed_ports import ContainerAccounts, FilterStore
 from kvtierd.plan.docker import container_of
@@ -36,7 +45,7 @@ class AdmittedParties:
         self._store = store
         self._lookup_job = Job("look up whom the packet filter admits")
         self._container_job = Job("look up the accounts in containers")
-        self.accounts = lookups.HostAccounts()
+        self.accounts = HostAccounts()
         self.own_addresses: tuple[str, ...] = ()
         self._addresses_by_name: dict[str, tuple[str, ...]] = {}
         self._next_addresses_seconds = 0.0
@@ -93,9 +102,7 @@ class AdmittedParties:
         # A unit that runs with replaced settings has their user.
         specs = [*plan.units, *map(node.supervisor.running_spec, plan.units)]
         users = {spec.user for spec in specs if spec.user}
-        self.accounts = await asyncio.to_thread(
-            lookups.look_up_accounts, users, node.settings.meta.client_users
-        )
+        self.accounts = await asyncio.to_thread(look_up_accounts, users, node.settings.meta.client_users)
         await self._look_up_addresses()
 
     def _list_containers(self, plan: NodePlan) -> Iterator[tuple[UnitView, tuple[str, str]]]:
@@ -121,7 +128,7 @@ class AdmittedParties:
             before = self._find_record(view)
             if view.pid is None or before.is_final:
                 continue
-            uids = await asyncio.to_thread(lookups.find_container_uids, *container)
+            uids = await asyncio.to_thread(find_container_uids, *container)
             seen[view.id] = ContainerAccounts(
                 instance=before.instance,
                 uids=tuple(sorted(uids.union(before.uids))),
@@ -141,8 +148,86 @@ class AdmittedParties:
         is_due = bool(hosts) and monotonic_seconds() >= self._next_addresses_seconds
         if is_due:
             self._next_addresses_seconds = monotonic_seconds() + ADDRESS_SECONDS
-            self.own_addresses = await asyncio.to_thread(lookups.list_own_addresses)
+            self.own_addresses = await asyncio.to_thread(list_own_addresses)
         for name in sorted(host for host in hosts if not is_ip_address(host)):
             known = self._addresses_by_name.get(name)
             if known is None or (is_due and not known):
-                self._addresses_by_name[name] = await asyncio.to_thread(lookups.resolve_addresses, name)
+                self._addresses_by_name[name] = await asyncio.to_thread(resolve_addresses, name)
+
+
+# -- Looks up the accounts and addresses that the packet filter admits. Blocking: directories and docker may hang.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class HostAccounts:
+    """The accounts of this host that may connect to a closed port.
+
+    Attributes:
+        uids: Of root, the daemon, the units' users and the operators.
+        client_uids: Of ``[meta] client_users``.
+        gid: Of the operators' group, which does not list those whose primary group it is.
+    """
+
+    uids: frozenset[int] = frozenset({0, os.geteuid()})
+    client_uids: frozenset[int] = frozenset()
+    gid: int | None = None
+
+
+def look_up_accounts(unit_users: Iterable[str], client_users: Iterable[str]) -> HostAccounts:
+    """Returns the accounts with these names or numbers, and the operators'. Unknown names are left out."""
+    gid = None
+    operators: list[str] = []
+    with contextlib.suppress(KeyError):
+        group = grp.getgrnam(OPERATORS_GROUP)
+        gid = group.gr_gid
+        operators = group.gr_mem
+    uids = HostAccounts().uids | _find_uids([*unit_users, *operators])
+    return HostAccounts(uids, _find_uids(client_users), gid)
+
+
+def _find_uids(users: Iterable[str]) -> frozenset[int]:
+    uids = set()
+    for user in users:
+        with contextlib.suppress(HostError):
+            uids.add(int(user) if user.isdecimal() else find_account(user).owner[0])
+    return frozenset(uids)
+
+
+def find_container_uids(name: str, docker: str) -> set[int]:
+    """Returns the uids that a container's processes have on the host; none if it does not run.
+
+    An image's ``USER``, an entrypoint that changes user, and a user namespace all show here.
+    """
+    pid = container_pid(name, docker)
+    if not pid:
+        return set()
+    try:
+        first = psutil.Process(pid)
+        processes = [first, *first.children(recursive=True)]
+    except psutil.Error:
+        return set()
+    uids = set()
+    for process in processes:
+        with contextlib.suppress(psutil.Error):  # it has ended meanwhile
+            uids.add(process.uids().effective)
+    return uids
+
+
+def resolve_addresses(host: str) -> tuple[str, ...]:
+    """Returns the IP addresses of a host's name or address; none if it cannot be resolved now."""
+    try:
+        answers = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        return ()
+    return tuple(sorted({str(answer[4][0]) for answer in answers}))
+
+
+def list_own_addresses() -> tuple[str, ...]:
+    """Returns the addresses from which this host may connect to a peer."""
+    addresses = (
+        ipaddress.ip_address(entry.address)
+        for entries in psutil.net_if_addrs().values()
+        for entry in entries
+        if entry.family in {socket.AF_INET, socket.AF_INET6}
+    )
+    return tuple(sorted({str(a) for a in addresses if not a.is_loopback and not a.is_link_local}))

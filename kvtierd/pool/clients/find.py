@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
-from kvtierd.host.connections import connections_to
+import psutil
+
 from kvtierd.node.state import Node
 from kvtierd.plan.model import DirectPlan, NodePlan
 from kvtierd.pool.client_recovery import PoolClient
@@ -19,6 +20,8 @@ from kvtierd.units.views import UnitView
 
 TAIL_LINES = 500
 _READY_RANK_PATTERN = re.compile(r"kvtierd-pool ready rank=(\d+)\b")
+
+Address = tuple[str, int]
 
 
 class ProcessCache:
@@ -130,3 +133,36 @@ async def _read_logged_rank(node: Node, pool: PoolLink, holder: PoolClient) -> M
         if match := _READY_RANK_PATTERN.search(line):
             return {int(match[1]): True}  # a holder's rank provides memory
     return {}
+
+
+# -- Finds the established TCP connections of a process and its children.
+
+
+def connections_to(pid: int, targets: Iterable[Address]) -> frozenset[Address] | None:
+    """Returns the targets with which the process, or a descendant, has an established TCP connection.
+
+    ``None`` means unknown: a target was not seen, and a process belongs to another user. An ended process has none.
+    """
+    wanted = frozenset(targets)
+    try:
+        process = psutil.Process(pid)
+        family = [process, *process.children(recursive=True)]
+    except psutil.NoSuchProcess:
+        return frozenset()
+    remote_addresses: set[Address] = set()
+    hidden = False
+    for member in family:
+        try:
+            connections = member.net_connections(kind="tcp")
+        except (psutil.NoSuchProcess, psutil.ZombieProcess):
+            continue
+        except psutil.AccessDenied:
+            hidden = True
+            continue
+        remote_addresses |= {
+            (c.raddr.ip.removeprefix("::ffff:"), c.raddr.port)
+            for c in connections
+            if c.status == psutil.CONN_ESTABLISHED
+        }
+    connected = frozenset(remote_addresses & wanted)
+    return None if hidden and connected != wanted else connected

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import dataclasses
-from collections.abc import Iterator
+import os
+from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-from kvtierd.errors import KvtierError, UsageError
+from kvtierd.base.http import HttpError, http_request
+from kvtierd.base.text_files import read_json, read_log, read_text, reraise_file_errors
+from kvtierd.errors import KvtierError, UsageError, WorkloadError
+from kvtierd.plan.engine import EngineDriver
 from kvtierd.plan.model import Series
+from kvtierd.plan.model_cache import ModelCache, PoolSupport
 from kvtierd.plugins import load_plugins
 from kvtierd.workload.dataset.forms import Form
-from kvtierd.workload.dataset.records import Skips
-from kvtierd.workload.sizing.config_files import read_config_figure
+from kvtierd.workload.dataset.records import TEXT_ERROR_CODES, Skips
 from kvtierd.workload.sizing.demand import PoolSize, demand_bytes, size_pool
-from kvtierd.workload.sizing.engine_sources import read_log_figure, read_metrics_figure
-from kvtierd.workload.sizing.engine_support import SizingSupport, query_pool_support
 from kvtierd.workload.sizing.figures import (
     GB,
     TokenFigure,
@@ -23,14 +27,27 @@ from kvtierd.workload.sizing.figures import (
     equal_stages_condition,
     find_disagreements,
 )
-from kvtierd.workload.sizing.from_config import Parallelism
+from kvtierd.workload.sizing.from_config import Parallelism, figure_of_config
+from kvtierd.workload.sizing.from_engine import EngineLog, figure_of_metrics
 from kvtierd.workload.sizing.hit_rates import blocks_for_hit_share, compute_hit_rates
+from kvtierd.workload.sizing.log_figure import unknown_cards_error
 from kvtierd.workload.sizing.plot import write_hit_rate_plot
 from kvtierd.workload.sizing.result import Estimate, TraceResult
 from kvtierd.workload.sizing.ssd import SsdSetup, simulate_ssd_curve
 from kvtierd.workload.sizing.trace import read_trace
 
 DEFAULT_BLOCK_TOKENS: Final = 128
+
+_MAX_CONFIG_BYTES: Final = 16 * 1024 * 1024
+_MAX_QUANTISATION_BYTES: Final = 256 * 1024 * 1024  # a line for each tensor of each expert
+_QUANTISATION_FILES: Final = ("quant_model_description*.json", "hf_quant_config.json")
+_ERROR_CODES: Final = dict.fromkeys(("missing", "unreadable", "too-large"), "sizing.unreadable")
+
+DEFAULT_PLUGIN: Final = "vllm-ascend"
+
+_MAX_METRICS_BYTES: Final = 32 * 1024 * 1024
+_SCRAPE_SECONDS: Final = 5.0
+_MAX_LINE_BYTES: Final = 16 * 1024 * 1024
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -366,3 +383,186 @@ def _analyse_trace(
     notes += left_out
     result.traced = TraceResult(rates, curve, facts, ssd, skips.as_dict(), left_out)
     return result.traced
+
+
+# -- Reads a model's config.json and the quantisation files beside it.
+
+
+def read_config_figure(
+    path: Path, *, spread: Parallelism, dtype: str | None, block_tokens: int | None = None
+) -> TokenFigure:
+    """Returns the bytes per token by a model's config.json and quantisation files. ``path`` may be the directory.
+
+    The quantisation files are read only if ``dtype`` is ``None`` or "auto".
+
+    Raises:
+        WorkloadError: as ``figure_of_config``; ``sizing.unreadable``, ``sizing.config``.
+    """
+    file = path
+    with contextlib.suppress(OSError):  # reading reports it
+        file = path / "config.json" if path.is_dir() else path
+    notes: list[str] = []
+    config = _read_json_object(file, _MAX_CONFIG_BYTES, notes)
+    beside = {}
+    if (dtype or "auto").lower() == "auto":
+        for pattern in _QUANTISATION_FILES:
+            matches = sorted(file.parent.glob(pattern))
+            if matches:
+                beside[matches[0].name] = _read_json_object(matches[0], _MAX_QUANTISATION_BYTES, notes)
+    figure = figure_of_config(
+        config, spread=spread, dtype=dtype, quantisation_files=beside, block_tokens=block_tokens
+    )
+    return dataclasses.replace(figure, notes=(*figure.notes, *notes))
+
+
+def _read_json_object(path: Path, max_bytes: int, notes: list[str]) -> dict[str, Any]:
+    """Returns the file's JSON object. Raises ``WorkloadError`` if the file is unreadable or has no object.
+
+    Engines take plain JSON only. A file with a BOM or a greeting is read all the same, and adds a warning to ``notes``.
+    """
+    with reraise_file_errors(WorkloadError, "sizing.config", _ERROR_CODES):
+        document = read_json(path, max_bytes=max_bytes)
+    if not isinstance(document, dict):
+        raise WorkloadError(
+            f"{path} is not a model's configuration: it is not a JSON object",
+            hint="give the file as it came with the model",
+            code="sizing.config",
+        )
+    if path.is_file() and not _begins_with_object(path):
+        notes.append(
+            f"an engine cannot load {path.name} as it is: it needs the JSON alone, in UTF-8 without a BOM"
+        )
+    return document
+
+
+def _begins_with_object(path: Path) -> bool:
+    with path.open("rb") as file:
+        return file.read(4096).lstrip().startswith(b"{")
+
+
+# -- Asks an engine's driver whether the pool can serve a model, and in which blocks.
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class SizingSupport:
+    """The unit of hits if the model makes it larger than usual, and what the reader must know of the engine."""
+
+    block_tokens: int | None = None
+    conditions: tuple[str, ...] = ()
+
+
+def query_pool_support(
+    model: ModelCache,
+    plugin: str | None,
+    version: str | None,
+    *,
+    tensor_parallel: int,
+    block_tokens: int | None,
+) -> SizingSupport:
+    """Returns the block size and caveats with which the driver's engine can use the pool for this model.
+
+    If the engine cannot use the pool, the result has only a caveat that says why.
+
+    The result is empty if the driver cannot tell, or if no ``plugin`` is named and the model is not hybrid. Without a
+    version, the caveats name versions with other block sizes. Raises ``PluginError`` if ``plugin`` is not installed.
+    """
+    if plugin is None and not model.is_hybrid:
+        return SizingSupport()  # spares loading the plugins
+    plugins = load_plugins()
+    driver = plugins.driver(plugin) if plugin else plugins.drivers.get(DEFAULT_PLUGIN)
+    judge = getattr(driver, "pool_support", None)
+    if driver is None or judge is None:
+        return SizingSupport()
+
+    def support_for_version(asked_version: str | None) -> PoolSupport:
+        answer: PoolSupport = judge(
+            model, asked_version, tensor_parallel=tensor_parallel, block_tokens=block_tokens
+        )
+        return answer
+
+    support = support_for_version(version)
+    if support.obstacle:
+        return SizingSupport(conditions=(f"the pool can give no hit: {support.obstacle}; {support.remedy}",))
+    versions_by_block: dict[int, list[str]] = {}
+    for other_version in () if version else _list_recorded_versions(driver):
+        other_block = support_for_version(other_version).block_tokens
+        if other_block and other_block != support.block_tokens:
+            versions_by_block.setdefault(other_block, []).append(other_version)
+    conditions = tuple(
+        f"the figures are for the newest {driver.name}. Other versions, such as {' and '.join(versions)}, have blocks of"
+        f" {block:,} tokens, and shorter prompts never hit there; give yours as --engine-version"
+        for block, versions in versions_by_block.items()
+    )
+    return SizingSupport(support.block_tokens, conditions)
+
+
+def _list_recorded_versions(driver: EngineDriver) -> tuple[str, ...]:
+    profile = getattr(driver, "profile", None)
+    return tuple(profile(None).recorded.known) if profile else ()
+
+
+# -- Reads the sources of bytes per token: an engine's log or its metrics.
+
+
+def read_log_figure(
+    path: Path,
+    drivers: Mapping[str, EngineDriver],
+    *,
+    cards: int | None,
+    block_tokens: int | None,
+    engine: str | None = None,
+    need_bytes: bool = True,
+) -> TokenFigure:
+    """Returns the bytes per token that an engine's log, plain or compressed, shows.
+
+    Without ``cards``, an unreadable file raises the ``UsageError`` that asks for the cards.
+
+    Raises:
+        WorkloadError: as ``compute_figure``; ``dataset.unreadable``, ``dataset.encoding`` for a binary file,
+            ``dataset.damaged``.
+    """
+    if cards is None and not os.access(path, os.R_OK):
+        raise unknown_cards_error()
+    log = EngineLog(drivers)
+    with reraise_file_errors(WorkloadError, "dataset.unreadable", TEXT_ERROR_CODES):
+        for text in read_log(path, max_line_bytes=_MAX_LINE_BYTES):
+            log.add(text)
+    return log.compute_figure(cards=cards, block_tokens=block_tokens, engine=engine, need_bytes=need_bytes)
+
+
+def read_metrics_figure(url_or_path: str, drivers: Mapping[str, EngineDriver], *, cards: int) -> TokenFigure:
+    """Returns the figure from an engine's metrics, at ``http://HOST:PORT[/metrics]`` or in a file with a scrape.
+
+    Raises:
+        WorkloadError: as ``figure_of_metrics``; ``sizing.unreadable``; ``sizing.metrics`` for another status than 200.
+        WorkloadError: ``http.unreachable`` and the like, when nobody answers.
+    """
+    if "://" in url_or_path:
+        text = asyncio.run(_scrape(url_or_path))
+    else:
+        with reraise_file_errors(WorkloadError, "sizing.unreadable"):
+            text = read_text(Path(url_or_path), max_bytes=_MAX_METRICS_BYTES)
+    return figure_of_metrics(text, drivers, cards=cards)
+
+
+async def _scrape(url: str) -> str:
+    """Fetches the metrics text, from /metrics if the URL has no path. Raises ``WorkloadError`` on failure."""
+    scheme, _, rest = url.partition("://")
+    if not rest.partition("/")[2]:
+        url = f"{scheme}://{rest.rstrip('/')}/metrics"
+    try:
+        answer = await http_request(url, timeout_seconds=_SCRAPE_SECONDS, max_body_bytes=_MAX_METRICS_BYTES)
+    except HttpError as error:
+        raise WorkloadError(
+            error.message,
+            why=error.why,
+            hint=error.hint or "name a running engine, http://HOST:PORT; kvtierctl status shows which run",
+            code=error.stable_code,
+        ) from None
+    if answer.status != 200:
+        raise WorkloadError(
+            f"{url} answered {answer.status}",
+            hint="name the engine's /metrics; SGLang has them with --enable-metrics only",
+            code="sizing.metrics",
+        )
+    return answer.body.decode("utf-8", "replace")

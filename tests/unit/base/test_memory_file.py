@@ -1,7 +1,7 @@
 import os
 from pathlib import Path
 
-from kvtierd.base.memory_file import create_memory_file
+from kvtierd.endpoint.access_log import create_memory_file
 
 
 def test_a_python_without_the_call_gets_the_same_file(monkeypatch):

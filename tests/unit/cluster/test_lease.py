@@ -7,9 +7,8 @@ import pytest
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordinators import lease as module
-from kvtierd.cluster.coordinators.lease import LeaseCoordinator
+from kvtierd.cluster.coordinators.lease import MAX_SENDS, LeaseCoordinator
 from kvtierd.cluster.coordinators.master_tracker import MasterTracker
-from kvtierd.cluster.coordinators.outbox import MAX_SENDS
 from kvtierd.cluster.coordinators.successor import check_successor, wait_for_minimum_uptime
 from kvtierd.cluster.election.config import ElectorConfig
 from kvtierd.cluster.election.elector import Elector

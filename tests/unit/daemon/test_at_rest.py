@@ -24,8 +24,7 @@ from kvtierd.pool.clients.find import ProcessCache
 from kvtierd.pool.endpoint_status import EndpointClient
 from kvtierd.units import procfs
 from kvtierd.units.backend_choice import SYSTEMD_BOOTED_PATH
-from kvtierd.units.shim import file_watch
-from kvtierd.units.shim.backend import ShimBackend
+from kvtierd.units.shim.backend import ShimBackend, _libc
 from kvtierd.units.shim.log_reader import OutputFollower
 from kvtierd.units.views import UnitView
 from tests.support.mocks import mock_of
@@ -87,7 +86,7 @@ async def test_timers_that_began_apart_wake_together():
 @pytest.mark.parametrize("change", ["append", "rotate", "delete", "truncate"])
 async def test_a_quiet_log_is_not_polled_and_a_new_line_comes_at_once(tmp_path, monkeypatch, change, inotify):
     if not inotify:
-        monkeypatch.setattr(file_watch._libc, "inotify_init1", lambda flags: -1)
+        monkeypatch.setattr(_libc, "inotify_init1", lambda flags: -1)
     log = tmp_path / "a.log"
     log.write_text("an old line\n")
     lines = ShimBackend(tmp_path, tmp_path).follow("a", 0)

@@ -13,7 +13,7 @@ from kvtierd.cluster.peers.facts import Incident, NodeFacts, OwnRank
 from kvtierd.engines.failed_loads import CONFIRM_SECONDS
 from kvtierd.engines.load_evidence import PEER_SILENCE_SECONDS, LoadEvidence
 from kvtierd.engines.log_records import CUT_START_LINES, ReportOrigin
-from kvtierd.engines.log_tags import LogTags
+from kvtierd.engines.monitor import LogTags
 from kvtierd.engines.output import CRASH_SECONDS, OutputObserver
 from kvtierd.engines.output_parser import MAX_ERRORS, OutputParser
 from kvtierd.plan.engine import EngineObservation

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvtierd.engines.hangs.detector import HangLimits
-from kvtierd.engines.hangs.ranks import RankHangWatch
+from kvtierd.engines.hangs.watch import RankHangWatch
 from kvtierd.engines.ranks import RankAddress
 from kvtierd.plan.engine import EngineObservation
 

@@ -5,7 +5,7 @@ import socket
 import subprocess
 import sys
 
-from kvtierd.memcache.listening import listening_addresses
+from kvtierd.pool.meta_check import listening_addresses
 from tests.support.waiting import PATIENCE_SECONDS
 
 CHILD = """

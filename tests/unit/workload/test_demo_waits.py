@@ -10,7 +10,7 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import KvtierError
 from kvtierd.units import procfs
 from kvtierd.workload import demo
-from kvtierd.workload.progress_deadline import ProgressDeadline
+from kvtierd.workload.demo import ProgressDeadline
 from tests.support import waiting
 
 DAEMON_PID = 1

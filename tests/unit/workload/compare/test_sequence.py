@@ -10,8 +10,7 @@ from kvtierd_refengine.plugin import RefengineDriver
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.settings import load_settings
 from kvtierd.workload.compare import sequence
-from kvtierd.workload.compare.modes import DROP_IN, modes_for, render_drop_in
-from kvtierd.workload.compare.sequence import Comparison, compare
+from kvtierd.workload.compare.sequence import DROP_IN, Comparison, compare, modes_for, render_drop_in
 from kvtierd.workload.load.runner import LoadSettings
 from kvtierd.workload.load.start import RunRequest
 from tests.support.fake_openai import FakeOpenAi, serving

@@ -13,11 +13,10 @@ from rich.cells import cell_len
 from kvtierd.base.sanitize import sanitize
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.load.results import read_result
-from kvtierd.workload.report.page import render_page
 from kvtierd.workload.report.plots import RunData, timeline_plot
 from kvtierd.workload.report.rows import build_comparison_rows, incomparable_reason
 from kvtierd.workload.report.table import format_comparison, format_latency, format_percent, format_run
-from kvtierd.workload.report.write import write_report
+from kvtierd.workload.report.write import render_page, write_report
 from tests.support.hostile_text import FEW, HOSTILE, assert_fit_for_people
 from tests.unit.workload.report.sample_runs import COLD, WARM, records, result, run_directory
 

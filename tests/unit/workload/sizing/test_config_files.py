@@ -5,7 +5,7 @@ import json
 import pytest
 
 from kvtierd.errors import WorkloadError
-from kvtierd.workload.sizing.config_files import read_config_figure
+from kvtierd.workload.sizing.estimate import read_config_figure
 from kvtierd.workload.sizing.from_config import Parallelism
 from tests.support.mentions import Mentions
 
