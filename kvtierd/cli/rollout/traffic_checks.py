@@ -247,7 +247,7 @@ def _amend(check: RolloutCheck, result: RolloutResult, why: str) -> RolloutCheck
     return dataclasses.replace(check, result=result, detail=f"{check.detail}: {why}")
 
 
-# -- PURE: exact one-sided tests of whether a rise may be chance. Neither assumes a distribution.
+# -- Exact one-sided tests of whether a rise may be chance. Neither assumes a distribution.
 
 
 def fisher_p_value(failed_before: int, total_before: int, failed_after: int, total_after: int) -> float:

@@ -5,7 +5,7 @@
 
 Writes are atomic (temporary file, fsync, rename, directory fsync), so they survive kill -9 and power loss. A file
 with a wrong checksum is rejected, never reset or guessed. A *missing* voter file may mean a first start or a lost
-disk; ``epoch_recovery`` makes both safe without an operator, unless a majority lost their files
+disk; ``EpochRecovery`` makes both safe without an operator, unless a majority lost their files
 (``EpochStore.recover``).
 
 A checksum cannot detect a *stale* file: restoring the state directory from a backup or snapshot loses the votes

@@ -1,7 +1,7 @@
 """Decides whether the voters can change from one list to another and keep their epochs. Pure.
 
 The voters are stopped for a change. Those on both lists keep their files, and a new one learns the epoch and the
-longest promise from a majority of the new list that have files (``epoch_recovery``). Every master is therefore
+longest promise from a majority of the new list that have files (``EpochRecovery``). Every master is therefore
 elected with the knowledge of a new majority's worth of *kept* voters. That is safe if so many kept voters always
 include a member of every old majority, which holds for every change except from five voters to three.
 """

@@ -2,5 +2,5 @@
 
 ``word_syntax`` and ``syntax`` turn the text into a ``tree``. ``state`` holds variables and their scopes, ``expansion``
 puts them into words, ``builtin_commands`` changes them, and ``conditions`` decides the tests that can be decided.
-``own_directory`` knows the only commands whose output is read.
+``expansion`` also knows the only commands whose output is read.
 """

@@ -294,7 +294,7 @@ def _depth_distribution(counts: Mapping[int, float], missing: float = 0.0) -> De
     )
 
 
-# -- PURE: an LRU stack that tells at what depth, in bytes, each key is found.
+# -- An LRU stack that tells at what depth, in bytes, each key is found.
 
 
 class LruStack:
