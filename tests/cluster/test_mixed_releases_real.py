@@ -66,6 +66,12 @@ def test_three_nodes_are_upgraded_under_traffic_with_no_failed_request_and_no_re
             for node in lab.nodes.values():
                 kvtierctl(node, "apply")
             load.wait_for_more(50)
+            # The way back, on the node that has stored the most.
+            lab.run_release("a", PREVIOUS_RELEASE)
+            lab.wait_well()
+            wait_for_workers(lab["a"], 3)
+            load.wait_for_more(20)
+        assert "state.damaged" not in {event.kind for event in lab["a"].client.events()}
         assert errors(load.answers) == []
         assert lab.unit_pids() == before
 
