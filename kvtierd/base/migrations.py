@@ -152,6 +152,7 @@ def migrate_restarts(restarts: Content) -> Content:
         "requester": "settings",
         "reason": "its settings changed",
         "cause": " ".join(restarts["applying"]),
+        "was_left_out": False,
     }
     return restarts | {"requests": [request | {"unit": unit} for unit in restarts.get("units", ())]}
 

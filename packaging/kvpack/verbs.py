@@ -7,7 +7,7 @@ import enum
 import functools
 import inspect
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any, Literal, get_args, get_origin
 
 import typer
 
@@ -116,15 +116,19 @@ def _collect_leaf_verbs(command: Any, words: tuple[str, ...]) -> list[Verb]:
     return [verb for name, child in children.items() for verb in _collect_leaf_verbs(child, (*words, name))]
 
 
+def _list_choices(kind: Any) -> tuple[str, ...]:
+    """Returns the words of an enum or a ``Literal``, also within a union or a list."""
+    if get_origin(kind) is Literal:
+        return get_args(kind)
+    if isinstance(kind, type) and issubclass(kind, enum.Enum):
+        return tuple(str(member.value) for member in kind)
+    return tuple(choice for each in get_args(kind) for choice in _list_choices(each))
+
+
 def _convert_typer_param(param: Any) -> Param:
     kind = param.type_descriptor.annotation
     kinds = get_args(kind) or (kind,)
-    choices = tuple(
-        str(member.value)
-        for each in kinds
-        if isinstance(each, type) and issubclass(each, enum.Enum)
-        for member in each
-    )
+    choices = _list_choices(kind)
     flag = bool(getattr(param, "is_flag", False))
     opts = (*param.opts, *param.secondary_opts)
     metavar = param.metavar or ("|".join(choices) if choices else str(param.name).upper())
