@@ -31,13 +31,15 @@ for card in os.environ.pop("CARDS", "").split():
         os._exit(1)
 """
 # As sitecustomize.py, it fails the first start and holds all later ones.
-FAILS_ONCE = """import os, pathlib, time
+# Only for a start: with the same PYTHONPATH, the daemon asks the engine for its options whenever its cache lacks them.
+FAILS_ONCE = """import os, pathlib, sys, time
 failed = pathlib.Path(__file__).with_name("failed")
-if failed.exists():
-    time.sleep(3600)
-failed.touch()
-print("RuntimeError: the cache does not fit", flush=True)
-os._exit(1)
+if "--port" in sys.orig_argv:
+    if failed.exists():
+        time.sleep(3600)
+    failed.touch()
+    print("RuntimeError: the cache does not fit", flush=True)
+    os._exit(1)
 """
 
 
