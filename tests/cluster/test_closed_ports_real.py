@@ -175,7 +175,7 @@ def test_without_the_filter_an_engine_stays_on_loopback_and_status_says_so(netwo
         wait_until(lambda: (unit := b.unit("engine-ref")) and unit.state == "ready", 90, lab.told)
         assert ("127.0.0.1", b.engine_port) in list_listeners(network.enter(2))
         assert any("starts ref on loopback" in problem for problem in b.status().problems)
-        assert any("(nft: no module)" in note for note in b.status().notes)
+        assert any("nft: no module" in note for note in b.status().notes)
 
         broken.unlink()
         wait_until(lambda: b.unit("engine-ref").stale, PATIENCE_SECONDS, lab.told)
