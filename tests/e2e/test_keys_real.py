@@ -25,7 +25,8 @@ def test_blocks_are_shared_by_weights_not_by_path(tmp_path):
     write_model(models["ref"])
     write_model(models["medical"], tuned=True)
     shutil.copytree(models["ref"], models["copy"])
-    node = RealNode({"engine": {name: engine(model) for name, model in models.items()}})
+    engines = {name: engine(model) for name, model in models.items()}
+    node = RealNode({"engine": engines, "policy": {"prove_hits": False}})  # a proof needs the prefix cache
 
     def ask(name):
         """The text, and whether the pool served any of the prompt. Clients use the model's path as its name."""

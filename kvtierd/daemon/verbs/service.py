@@ -276,6 +276,7 @@ class NodeVerbs:
                     raise _not_restarted_error(restart)
                 answer = unit_message(view, node.missing_l3_note(view))
                 answer.standby = standby
+                answer.suspended = is_on_standby
                 return answer
             await self._wait_one_poll(deadline)
 
