@@ -68,11 +68,12 @@ def test_a_link_is_packed_alike_from_every_working_directory(
         Package("link", "noarch", "A link", "A link."),
         Release("1", "1", 1_700_000_000, "T <t@example.org>"),
     )
+    scripts = ROOT / "packaging/scripts"
     made = set()
     for directory in ("/", root):
         monkeypatch.chdir(directory)
         made.add(
-            build_package(package, release, form, [root], tmp_path, tmp_path / "work", tmp_path).read_bytes()
+            build_package(package, release, form, [root], scripts, tmp_path / "work", tmp_path).read_bytes()
         )
     assert len(made) == 1
 
