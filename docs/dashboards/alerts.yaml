@@ -493,3 +493,33 @@ groups:
           description: >-
             A node has not reported its memory for a minute, so the master adds no pool holder there. See `kvtierctl peers`.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdpeersilent'
+      - alert: KvtierdKeysDiffer
+        expr: kvtierd_problem{code="cluster.keys-differ"} > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "the gateway on {{ $labels.instance }} has other API keys than its peers"
+          description: >-
+            This gateway may refuse a new key, or accept a withdrawn one. `kvtierctl status` names the peers. Give all the
+            same `[gateway] api_key_file`, and run `kvtierctl apply` where it has changed.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdkeysdiffer'
+      - alert: KvtierdWeightsDiffer
+        expr: kvtierd_problem{code="cluster.weights-differ"} > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} runs a model with other weights than its peers"
+          description: >-
+            Answers depend on the host that a request reaches. `kvtierctl status --cluster` shows who runs which weights. Give
+            all the same files and `model`, and run `kvtierctl apply` where they have changed.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdweightsdiffer'
+      - alert: KvtierdEngineMissing
+        expr: kvtierd_problem{code="cluster.engine-missing"} > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} lacks an engine that its peers expect there"
+          description: >-
+            One side has missed a change. `kvtierctl status` names the engine and the peers. Apply the same `[[engine]]` on this
+            host, or take the host out of its `nodes` on the peers.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdenginemissing'

@@ -758,3 +758,54 @@ tests:
               summary: '/dev/x on a:9476 wears out within 90 days'
               description: "The disk's rated endurance ends within 90 days. Order a replacement; more disks share the writes."
               runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdssdwearsout
+  - name: 'KvtierdKeysDiffer'
+    interval: 1m
+    input_series:
+      - { series: 'kvtierd_problem{instance="a:9476",code="cluster.keys-differ"}', values: '1x20' }
+      # The change reaches b after ten minutes.
+      - { series: 'kvtierd_problem{instance="b:9476",code="cluster.keys-differ"}', values: '1x10 stale' }
+      - { series: 'kvtierd_problem{instance="c:9476",code="unit.failed"}', values: '1x20' }
+    alert_rule_test:
+      - { eval_time: 10m, alertname: KvtierdKeysDiffer, exp_alerts: [] }
+      - eval_time: 16m
+        alertname: KvtierdKeysDiffer
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', code: 'cluster.keys-differ', severity: 'warning' }
+            exp_annotations:
+              summary: 'the gateway on a:9476 has other API keys than its peers'
+              description: "This gateway may refuse a new key, or accept a withdrawn one. `kvtierctl status` names the peers. Give all the same `[gateway] api_key_file`, and run `kvtierctl apply` where it has changed."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdkeysdiffer
+  - name: 'KvtierdWeightsDiffer'
+    interval: 1m
+    input_series:
+      - { series: 'kvtierd_problem{instance="a:9476",code="cluster.weights-differ"}', values: '1x20' }
+      # The change reaches b after ten minutes.
+      - { series: 'kvtierd_problem{instance="b:9476",code="cluster.weights-differ"}', values: '1x10 stale' }
+      - { series: 'kvtierd_problem{instance="c:9476",code="unit.failed"}', values: '1x20' }
+    alert_rule_test:
+      - { eval_time: 10m, alertname: KvtierdWeightsDiffer, exp_alerts: [] }
+      - eval_time: 16m
+        alertname: KvtierdWeightsDiffer
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', code: 'cluster.weights-differ', severity: 'warning' }
+            exp_annotations:
+              summary: 'a:9476 runs a model with other weights than its peers'
+              description: "Answers depend on the host that a request reaches. `kvtierctl status --cluster` shows who runs which weights. Give all the same files and `model`, and run `kvtierctl apply` where they have changed."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdweightsdiffer
+  - name: 'KvtierdEngineMissing'
+    interval: 1m
+    input_series:
+      - { series: 'kvtierd_problem{instance="a:9476",code="cluster.engine-missing"}', values: '1x20' }
+      # The change reaches b after ten minutes.
+      - { series: 'kvtierd_problem{instance="b:9476",code="cluster.engine-missing"}', values: '1x10 stale' }
+      - { series: 'kvtierd_problem{instance="c:9476",code="unit.failed"}', values: '1x20' }
+    alert_rule_test:
+      - { eval_time: 10m, alertname: KvtierdEngineMissing, exp_alerts: [] }
+      - eval_time: 16m
+        alertname: KvtierdEngineMissing
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', code: 'cluster.engine-missing', severity: 'warning' }
+            exp_annotations:
+              summary: 'a:9476 lacks an engine that its peers expect there'
+              description: "One side has missed a change. `kvtierctl status` names the engine and the peers. Apply the same `[[engine]]` on this host, or take the host out of its `nodes` on the peers."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdenginemissing

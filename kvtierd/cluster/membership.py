@@ -206,6 +206,14 @@ class Membership:
             if link.facts is not None and (link.facts_at_seconds or 0.0) >= oldest
         }
 
+    def comparable_peer_facts(self) -> dict[str, NodeFacts]:
+        """Returns, by name, the last facts of the peers that answer, however long ago they were last called."""
+        return {
+            name: link.facts
+            for name, link in self.network.links.items()
+            if link.facts is not None and not link.problem
+        }
+
     def send_heartbeats(self) -> bool:
         """Starts heartbeats to all peers in the background; returns false if some are under way or were just sent."""
         now = monotonic_seconds()

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from kvtierd.base.wording import join_names
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
+from kvtierd.plan.engines.replica_setup import HIDDEN_VALUE
 
 MAX_OPTIONS = 8  # that one note names
 MAX_VARIANTS = 4  # in one note
@@ -72,20 +72,24 @@ def _describe_content_variants(
 
 def _different_options(replicas: Sequence[_PlacedEngine]) -> dict[str, list[str]]:
     """Returns the names of the options that differ, by the text that says how they divide the engines."""
-    counts = Counter(option for replica in replicas for option in replica.engine.options.items())
-    differing = {name for (name, _), count in counts.items() if count < len(replicas)}
     names_by_sides: dict[str, list[str]] = {}
-    for name in sorted(differing):
-        names_by_sides.setdefault(_describe_option_split(replicas, name), []).append(name)
+    for name in sorted({name for replica in replicas for name in replica.engine.options}):
+        if sides := _describe_option_split(replicas, name):
+            names_by_sides.setdefault(sides, []).append(name)
     return names_by_sides
 
 
 def _describe_option_split(replicas: Sequence[_PlacedEngine], option: str) -> str:
-    """Returns which engines agree on an option, as in "one value (a), another (b), not set (c)".
+    """Returns which engines agree on an option, as in "one value (a), another (b), not set (c)"; "" if all do.
 
-    The values are known only as digests.
+    The values are known only as digests. If one is hidden, it only counts whether the option is set.
     """
-    groups = _group_by(replicas, lambda engine: engine.options.get(option, ""))
+    if any(replica.engine.options.get(option) == HIDDEN_VALUE for replica in replicas):
+        groups = _group_by(replicas, lambda engine: HIDDEN_VALUE if option in engine.options else "")
+    else:
+        groups = _group_by(replicas, lambda engine: engine.options.get(option, ""))
+    if len(groups) < 2:
+        return ""
     unset = groups.pop("", [])
     first, *others = groups.values()
     sides = [f"{'one value' if others else 'set'} ({_format_places(first)})"]

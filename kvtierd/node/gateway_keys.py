@@ -16,6 +16,7 @@ from kvtierd.base.tasks import Job, suppress_and_log
 from kvtierd.errors import StateError
 from kvtierd.node.preview.gateway_access import (
     API_KEY,
+    UNREAD_DIGEST,
     GatewayAccess,
     access_from,
     describe_client_changes,
@@ -70,6 +71,17 @@ class GatewayKeys:
     def notes(self) -> list[str]:
         """Returns a line if the last ``refresh`` found a key or certificate that the running gateway lacks."""
         return [self._note] if self._note else []
+
+    def secret_of_keys_in_force(self) -> str | None:
+        """Returns a text that stands for the running gateway's set of API keys, and is as secret as they are.
+
+        It is "" for a gateway that asks for no key, and ``None`` if none runs or its keys are not known.
+        """
+        view = self._node.view(_gateway_unit(self._node.plan))
+        if view is None or view.pid is None or self._running is None:
+            return None
+        digest = self._running.digests.get(API_KEY, "")
+        return None if digest == UNREAD_DIGEST else digest
 
     async def refresh(self) -> None:
         """Reads the files in the background, and waits only briefly, since a mount may hang."""

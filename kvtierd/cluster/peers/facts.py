@@ -194,6 +194,25 @@ class Replica(NamedTuple):
     runs_old: bool = False
 
 
+class PlacedEngine(NamedTuple):
+    """An engine in a node's settings, also if it runs elsewhere; peers.proto explains the fields."""
+
+    unit: str
+    nodes: tuple[str, ...] = ()
+    served_name: str = ""
+    role: str = ""
+    spans_hosts: bool = False
+    weights_digest: str = ""
+
+
+class KeyFacts(NamedTuple):
+    """A running gateway's side of the comparison of API keys; see ``key_match``."""
+
+    gateway: str
+    offer: bytes
+    answers: Mapping[str, bytes]
+
+
 class ShutdownNotice(enum.StrEnum):
     """The scope of a planned stop, which a daemon sends in its last heartbeat. A crashing daemon sends none."""
 
@@ -280,6 +299,8 @@ class NodeFacts:
     follower_halts: Mapping[str, str] = dataclasses.field(default_factory=dict)
     proofs: tuple[ProofFacts, ...] = ()
     ports: PortFacts | None = None
+    placed_engines: tuple[PlacedEngine, ...] = ()
+    gateway_keys: KeyFacts | None = None
 
 
 def describe_mismatches(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> dict[str, str]:

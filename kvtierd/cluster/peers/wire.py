@@ -34,12 +34,15 @@ from kvtierd.cluster.peers.facts import (
     EnginePart,
     HostMemory,
     Incident,
+    KeyFacts,
     NodeFacts,
     OwnRank,
     PartRun,
+    PlacedEngine,
     ProofFacts,
     Replica,
 )
+from kvtierd.cluster.peers.key_match import OFFER_BYTES
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
 from kvtierd.plan.network.closed_ports import PortFacts
@@ -59,6 +62,8 @@ MAX_ENGINES = 64  # of a node
 MAX_ATTEMPTS = 512  # of a node; above what ``rollout.records`` keeps for that many engines
 MAX_CLOSED_PORTS = 256  # of a node: its engines and their ranks
 MAX_ADDRESSES = 64  # of a node
+MAX_PLACED_ENGINES = 256  # in the settings of a node
+MAX_PLACEMENTS = 1024  # the names in the ``nodes`` of all those
 MAX_SERVICES = 16
 MAX_PROBLEMS = 8  # in a node's summary, which has at most as many notes
 MAX_TIERS = 8
@@ -352,8 +357,21 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
             unit: why[:MAX_TEXT_CHARS] for unit, why in list(facts.follower_halts.items())[:MAX_ENGINES]
         },
         incidents=[_incident_to_wire(incident) for incident in facts.incidents],
+        placed_engines=_placed_engines_to_wire(facts.placed_engines),
+        gateway_keys=None if facts.gateway_keys is None else pb.KeyFacts(**facts.gateway_keys._asdict()),
         **_CONSTANT_FACTS,
     )
+
+
+def _placed_engines_to_wire(engines: Sequence[PlacedEngine]) -> list[pb.PlacedEngine]:
+    """Returns the protobuf forms, cut to the protocol's limits. The node's own engines come first."""
+    wires = []
+    room = MAX_PLACEMENTS
+    for engine in sorted(engines, key=lambda engine: not engine.served_name)[:MAX_PLACED_ENGINES]:
+        nodes = engine.nodes[:room]
+        room -= len(nodes)
+        wires.append(pb.PlacedEngine(**engine._replace(nodes=nodes)._asdict()))
+    return wires
 
 
 def _attempt_to_wire(attempt: Attempt) -> pb.Attempt:
@@ -530,7 +548,29 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
             for replica in validate_count("replicas", wire.replicas, MAX_ENGINES)
         ),
         incidents=tuple(map(_incident_from_wire, validate_count("incidents", wire.incidents, MAX_INCIDENTS))),
+        placed_engines=tuple(
+            map(_placed_engine_from_wire, validate_count("engines", wire.placed_engines, MAX_PLACED_ENGINES))
+        ),
+        gateway_keys=_key_facts_from_wire(wire.gateway_keys) if wire.HasField("gateway_keys") else None,
     )
+
+
+def _placed_engine_from_wire(wire: pb.PlacedEngine) -> PlacedEngine:
+    """Validates and decodes an engine of the sender's settings. Raises ``cluster.malformed``."""
+    texts = ("unit", "served_name", "role", "weights_digest")
+    nodes = validate_count("nodes", wire.nodes, MAX_PLACEMENTS)
+    return PlacedEngine(
+        nodes=tuple(validate_text("node", name) for name in nodes),
+        spans_hosts=wire.spans_hosts,
+        **{name: validate_text(name, getattr(wire, name)) for name in texts},
+    )
+
+
+def _key_facts_from_wire(wire: pb.KeyFacts) -> KeyFacts:
+    """Validates and decodes a gateway's offer and answers. Raises ``cluster.malformed``."""
+    if len(wire.offer) != OFFER_BYTES:
+        raise malformed_error(f"an offer of {len(wire.offer)} bytes")
+    return KeyFacts(validate_text("gateway", wire.gateway), wire.offer, dict(wire.answers))
 
 
 def _attempt_from_wire(node: str, wire: pb.Attempt) -> Attempt:

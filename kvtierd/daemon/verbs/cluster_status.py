@@ -9,14 +9,17 @@ from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job
 from kvtierd.cluster.peers.summary import add_problems, problems_of, to_short_line
-from kvtierd.cluster.peers.wire import MAX_ENGINES, MAX_MESSAGE_BYTES, MAX_PROBLEMS
+from kvtierd.cluster.peers.wire import MAX_ENGINES, MAX_MESSAGE_BYTES, MAX_MODELS, MAX_PROBLEMS
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
 from kvtierd.control.handlers import verb
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.difference_watch import DifferenceWatch
 from kvtierd.daemon.engine_differences import engine_differences
 from kvtierd.daemon.report import problem_message
 from kvtierd.daemon.status import StatusCollector
 from kvtierd.observe.snapshot import TIERS, TierWindow, sum_engines
+from kvtierd.plan.engines.replica_setup import HIDDEN_VALUE
+from kvtierd.plan.model import EngineSetup
 from kvtierd.plan.pool.memory import pool_holders
 from kvtierd.plan.units import pool_id
 from kvtierd.rollout.records import RolloutRecord
@@ -42,8 +45,13 @@ class ClusterStatusVerbs:
     """
 
     def __init__(
-        self, status: StatusCollector, peers: Callable[[], pb.PeersReply], record: RolloutRecord
+        self,
+        status: StatusCollector,
+        peers: Callable[[], pb.PeersReply],
+        record: RolloutRecord,
+        differences: DifferenceWatch,
     ) -> None:
+        self._differences = differences
         self._record = record
         self._status = status
         self._node = status.node
@@ -106,17 +114,21 @@ class ClusterStatusVerbs:
             tiers=[_tier_counts(tier) for tier in state.tiers],
             notes=_bound_notes(self._status.table.change_notes()),
             stopped=self._node.is_stopped,
-            engines=self._running_engines()[:MAX_ENGINES],
+            engines=self.running_engines()[:MAX_ENGINES],
             emulated=state.plan is not None and state.plan.emulated,
             gateway_traffic=self._status.traffic.gateway_figures(),
             engine_traffic=self._status.traffic.engine_figures(),
         )
-        add_problems(summary, _bound_problems(state.problems))
+        for missing in self._differences.missing_entries():
+            summary.engines_planned += 1
+            if len(summary.engine_traffic.models) < MAX_MODELS:
+                summary.engine_traffic.models.add(model=missing.served_name, engines=1)
+        add_problems(summary, _bound_problems([*state.problems, *self._differences.present_problems()]))
         while summary.engines and summary.ByteSize() > MAX_SUMMARY_BYTES:
             summary.engines.pop()
         return summary
 
-    def _running_engines(self) -> list[NodeSummary.RunningEngine]:
+    def running_engines(self) -> list[NodeSummary.RunningEngine]:
         """Returns what each engine with a process was started with, which may differ from the settings now."""
         node = self._node
         loaded = {keys.unit: keys.loaded_v2 for keys in self._status.keys.local_keys}
@@ -138,7 +150,7 @@ class ClusterStatusVerbs:
                 image=to_short_line(setup.image),
                 # podman writes no prefix.
                 image_digest=to_short_line(contents.image.removeprefix("sha256:")),
-                options={to_short_line(name): digest for name, digest in setup.options.items()},
+                options=_options_for_peers(setup, planned.setup),
             )
             engines.append(engine)
         return engines
@@ -160,6 +172,15 @@ class ClusterStatusVerbs:
         sizes = {pool_id(h.name): h.dram_bytes for h in pool_holders(plan.pool, self._node.adjusted)}
         sizes |= {share.unit: share.dram_bytes for share in plan.pool.shares}
         return {unit.id: sizes[unit.id] for unit in plan.units if unit.id in sizes}
+
+
+def _options_for_peers(running: EngineSetup, planned: EngineSetup | None) -> dict[str, str]:
+    """Returns the digests of a run's options. A stored one stays here if the plan hides that option's value."""
+    planned_options = planned.options if planned is not None else {}
+    return {
+        to_short_line(name): HIDDEN_VALUE if planned_options.get(name) == HIDDEN_VALUE else digest
+        for name, digest in running.options.items()
+    }
 
 
 def _bound_problems(problems: Sequence[Problem]) -> list[Problem]:

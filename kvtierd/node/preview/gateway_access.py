@@ -17,6 +17,8 @@ API_KEY: Final = "api_key_file"
 _CERTIFICATE: Final = "tls_cert_file"
 _CONTENTS: Final = {API_KEY: "API key", _CERTIFICATE: "certificate", "tls_key_file": "TLS key"}
 
+UNREAD_DIGEST: Final = hashlib.sha256(b"").hexdigest()  # of a file that could not be read
+
 
 class GatewayAccess(Record):
     """What a gateway's clients depend on.
@@ -48,10 +50,15 @@ def access_from(gateway: GatewaySettings, texts: Mapping[str, str | None]) -> Ga
     """Returns the access that a start with these texts of the ``key_files`` gives. Line endings make no difference."""
     digests = {}
     for setting in key_files(gateway):
-        words = (texts.get(setting) or "").split()
-        content = " ".join(words[-1:] if setting == API_KEY else words)  # the API key is the file's last word
+        text = texts.get(setting) or ""
+        content = " ".join(sorted(_api_keys(text)) if setting == API_KEY else text.split())
         digests[setting] = hashlib.sha256(content.encode()).hexdigest()
     return GatewayAccess(host=gateway.host, port=gateway.port, digests=digests)
+
+
+def _api_keys(text: str) -> set[str]:
+    """Returns the keys that a gateway accepts with this text of its key file: the last word."""
+    return set(text.split()[-1:])
 
 
 def replaced_files(running: GatewayAccess, new: GatewayAccess) -> list[str]:

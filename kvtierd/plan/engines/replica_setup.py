@@ -6,12 +6,14 @@ import json
 import re
 from collections.abc import Mapping
 
+from kvtierd.base.secrets.harmless import mask_value
 from kvtierd.base.secrets.redact import redact
 from kvtierd.plan.engines.identity import short_hash
 from kvtierd.plan.model import EngineSetup
 from kvtierd.settings import EngineSettings
 
 DIGEST_CHARS = 12
+HIDDEN_VALUE = "hidden"  # in place of the digest of a value that may be a secret
 # Besides ``args`` and ``env``. The other keys say where the engine runs, or how kvtierd watches it.
 _COMPARED_KEYS = {"plugin", "runner", "python", "cann_home", "l2", "l3_switch"}
 # The last words of the names that say where an engine runs: ports, addresses, cards, CPUs, and its own number.
@@ -31,19 +33,30 @@ def engine_setup(engine: EngineSettings, served_name: str) -> EngineSetup:
 
     ``served_name`` is "" if the engine's driver does not tell it.
     """
-    # Masked before they are hashed: the digests leave the host, and a short secret could be guessed from one.
     args = redact(_without_placement(engine.args))
     env = redact(_without_placement(engine.env))
     values = engine.model_dump(include=_COMPARED_KEYS, exclude_defaults=True)
-    values |= {f"args.{_normalize_option_name(name)}": value for name, value in args.items()}
-    values |= {f"env.{name}": value for name, value in env.items()}
+    options = {name: short_hash(value)[:DIGEST_CHARS] for name, value in values.items()}
+    for name, value in args.items():
+        option = _normalize_option_name(name)
+        options[f"args.{option}"] = _digest_if_harmless(f"--{option}", value)
+    options |= {f"env.{name}": _digest_if_harmless(name, value) for name, value in env.items()}
     return EngineSetup(
         model=redact(served_name or engine.model or engine.plugin),
         role=engine.role,
         weights=redact(engine.weights_id or engine.model),
         image=engine.image or "",
-        options={name: short_hash(value)[:DIGEST_CHARS] for name, value in values.items()},
+        options=options,
     )
+
+
+def _digest_if_harmless(name: str, value: object) -> str:
+    """Returns the digest of a value that could also be shown in clear, else ``HIDDEN_VALUE``.
+
+    A digest leaves the host and confirms guesses, and no list of names knows every secret.
+    """
+    is_harmless = mask_value(name, value) == value
+    return short_hash(value)[:DIGEST_CHARS] if is_harmless else HIDDEN_VALUE
 
 
 def _normalize_option_name(name: str) -> str:

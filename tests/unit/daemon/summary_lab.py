@@ -2,10 +2,12 @@
 
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.component_table import ComponentTable
+from kvtierd.daemon.difference_watch import DifferenceWatch
 from kvtierd.daemon.report import NodeState
 from kvtierd.daemon.status import StatusCollector
 from kvtierd.daemon.verbs import cluster_status
 from kvtierd.engines.identity import IdentityController
+from kvtierd.node.gateway_keys import GatewayKeys
 from kvtierd.observe.observer import Observer
 from kvtierd.observe.snapshot import Snapshot
 from kvtierd.rollout.records import RolloutRecord
@@ -28,6 +30,7 @@ def verbs_of(node, problems=(), engines=(), keys=(), history=None):
         ),
         observer=mock_of(Observer, build_snapshot=lambda: Snapshot(0.0, "a", engines=engines)),
     )
+    differences = DifferenceWatch(node, mock_of(GatewayKeys), list)
     return cluster_status.ClusterStatusVerbs(
-        status, lambda: pb.PeersReply(mode="standalone"), history or RolloutRecord()
+        status, lambda: pb.PeersReply(mode="standalone"), history or RolloutRecord(), differences
     )

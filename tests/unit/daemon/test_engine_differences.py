@@ -138,3 +138,14 @@ def test_what_runs_counts_and_not_what_is_planned(tmp_path):
 def test_any_options_make_a_summary_that_peers_accept(summary_of):
     assert summary_of(args={"two\nlines": "{no json"}).engines
     assert summary_of(args={f"{n}{'x' * 400}": 1 for n in range(700)}).ByteSize() < MAX_MESSAGE_BYTES
+
+
+@pytest.mark.parametrize("table", ["env", "args"])
+def test_no_digest_confirms_a_guess_of_a_value_that_may_be_a_secret(summary_of, notes, table):
+    def sent(name, value):
+        return summary_of(**{table: {name: value}}).SerializeToString(deterministic=True)
+
+    assert sent("SEED", "1") != sent("SEED", "2")
+    assert sent("DB_LOGIN", "hunter two") == sent("DB_LOGIN", "hunter three")
+    assert notes({table: {"DB_LOGIN": "hunter two"}}, {table: {"DB_LOGIN": "1"}}) == []
+    assert notes({table: {"DB_LOGIN": "hunter two"}}, {})[0].endswith("set (a), not set (b and c)")

@@ -1,0 +1,88 @@
+"""Real daemons, each with its own files: a host that has missed a change is named."""
+
+import json
+
+import pytest
+
+from tests.e2e.model_files import write_model
+from tests.support.cluster_lab import ENGINE, Cluster
+from tests.support.demo_node import kvtierctl
+from tests.support.gateway_lab import wait_for_workers
+from tests.support.nodes import gateway_ports
+from tests.support.waiting import wait_until
+
+pytestmark = [pytest.mark.real, pytest.mark.timeout(150)]
+
+APPLY = ("apply", "--wait", "--window", "0")
+
+
+def write_key(node, key):
+    file = node.directory / "api.key"
+    file.write_text(key * 8)
+    file.chmod(0o600)
+    return str(file)
+
+
+@pytest.fixture(scope="module")
+def lab():
+    cluster = Cluster(3, {"gateway": {"nodes": ["a", "b"]}}, tls=True)
+    for node in cluster.nodes.values():
+        node.configure({"gateway": {"api_key_file": write_key(node, "old-key-"), **gateway_ports()}})
+    with cluster:
+        cluster.wait_well()
+        wait_for_workers(cluster["a"], 3)
+        yield cluster
+
+
+def cluster_status(node):
+    return json.loads(node.kvtierctl("status", "--cluster", "--json").stdout)
+
+
+def wait_for_codes(node, expected):
+    """Waits until the cluster's status has exactly these problems, as pairs of node and code."""
+
+    def codes():
+        nodes = node.client.cluster_status().nodes
+        return {(each.name, record.code) for each in nodes for record in each.problem_records}
+
+    wait_until(lambda: codes() == expected, 40, lambda: node.kvtierctl("status", "--cluster").stdout, 0.5)
+    done = node.kvtierctl("status", "--cluster")
+    print(done.stdout)
+    assert done.returncode == bool(expected), done.stdout
+
+
+def counts(node):
+    return {row.model: (row.ready_engines, row.engines) for row in node.client.cluster_status().models}
+
+
+def test_a_gateway_that_keeps_a_withdrawn_key_is_named(lab):
+    wait_for_codes(lab["c"], set())
+    write_key(lab["a"], "new-key-")
+    write_key(lab["b"], "new-key-")
+    kvtierctl(lab["a"], *APPLY)
+    wait_for_codes(lab["c"], {("a", "cluster.keys-differ"), ("b", "cluster.keys-differ")})
+    kvtierctl(lab["b"], *APPLY)
+    wait_for_codes(lab["c"], set())
+
+
+def test_a_host_that_lacks_an_engine_or_has_other_weights_is_named(lab, tmp_path_factory):
+    weights = tmp_path_factory.mktemp("weights")
+    write_model(weights / "v1")
+    write_model(weights / "v2", tuned=True)
+
+    def apply_coder(name, version):
+        args = ENGINE["args"] | {"served-model-name": "coder"}
+        coder = {"plugin": "refengine", "nodes": ["a", "c"], "model": weights / version, "args": args}
+        lab[name].configure({"engine": {"coder": coder}})
+        kvtierctl(lab[name], *APPLY)
+
+    apply_coder("a", "v1")
+    wait_for_codes(lab["b"], {("c", "cluster.engine-missing")})
+    wait_until(lambda: counts(lab["b"])["coder"] == (1, 2), 30, lambda: str(counts(lab["b"])))
+    for node in lab.nodes.values():
+        wait_until(lambda n=node: "coder 1 of 2" in n.kvtierctl("status").stdout, 30, node.describe)
+    apply_coder("c", "v2")
+    wait_for_codes(lab["b"], {("a", "cluster.weights-differ"), ("c", "cluster.weights-differ")})
+    apply_coder("c", "v1")
+    wait_for_codes(lab["b"], set())
+    wait_until(lambda: counts(lab["b"])["coder"] == (2, 2), 30, lambda: str(counts(lab["b"])))
