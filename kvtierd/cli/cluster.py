@@ -167,8 +167,8 @@ def _print_peers(reply: pb.PeersReply, as_json: bool) -> None:
         "CLOCK",
         "KVTIERD",
         "MEMCACHE",
-        "SETTINGS",
-        movable=("SETTINGS", "MEMCACHE", "KVTIERD", "ADDRESS"),
+        "SHARED",
+        movable=("SHARED", "MEMCACHE", "KVTIERD", "ADDRESS"),
     )
     for peer in reply.peers:
         table.add_row(*_format_peer_row(peer))

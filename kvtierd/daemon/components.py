@@ -200,6 +200,15 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             close=parts.close_policy,
         ),
         Component(
+            name="differences",
+            step=parts.differences.run_round,
+            topic=Topic.CLUSTER,
+            problems=parts.differences.problems,
+            notes=parts.differences.notes,
+            change_notes=parts.differences.change_notes,
+            cancel=parts.differences.job.cancel,
+        ),
+        Component(
             name="exporter",
             step=lambda _: parts.run_exporter(),
             topic=Topic.EXPORTER,

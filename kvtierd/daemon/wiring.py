@@ -14,11 +14,13 @@ from kvtierd.base.tasks import BackgroundTasks, survive_errors
 from kvtierd.cluster.coordination import make_coordination, make_node_facts
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.server import HolderChange, RpcHandlers
+from kvtierd.cluster.v1.peers_pb2 import NodeSummary
 from kvtierd.control.handlers import handlers_of
 from kvtierd.control.server import ControlServer
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.component_table import ComponentTable
 from kvtierd.daemon.crashes import explain_crash
+from kvtierd.daemon.difference_watch import DifferenceWatch
 from kvtierd.daemon.export.server import MetricsServer
 from kvtierd.daemon.export.status import ClusterOverview
 from kvtierd.daemon.operations import UnitOperations
@@ -47,6 +49,7 @@ from kvtierd.engines.proof import GenerationProof
 from kvtierd.engines.verify.watch import HitProofWatch
 from kvtierd.errors import ActionError, UnitError
 from kvtierd.gateway.membership import GatewayMembership
+from kvtierd.gateway.workers import EngineEntry
 from kvtierd.node import homes
 from kvtierd.node.access import HostAccess
 from kvtierd.node.apply import SettingsApplier
@@ -180,6 +183,7 @@ class Wiring:
             engines.hangs.suspicion,
             self.starts.old_worker,
             self.hit_proofs.should_clients_wait,
+            self._list_missing_engines,
         )
         self.traffic = traffic = TrafficMonitor(node, gateway, engines.scraper)
         self.verdicts = ClientVerdicts(node, self.attempts.record, traffic)
@@ -262,7 +266,10 @@ class Wiring:
         )
         cluster = ClusterVerbs(node, pool, mastership, self.switchover)
         self.logs = LogVerbs(node, cluster.events)
-        self.cluster_status = ClusterStatusVerbs(status, cluster.peers, self.attempts.record)
+        self.differences = DifferenceWatch(node, self.gateway_keys, self._list_running_engines)
+        self.cluster_status = ClusterStatusVerbs(
+            status, cluster.peers, self.attempts.record, self.differences
+        )
         self.metrics_server = MetricsServer(
             node, status.read, lambda: observer.snapshot, self._action_counts, self._poll_cluster_overview
         )
@@ -487,6 +494,12 @@ class Wiring:
         self.mastership.update_eligibility()  # before an election can begin
         node.membership.start(node.supervisor.wake, node.events)
 
+    def _list_running_engines(self) -> Sequence[NodeSummary.RunningEngine]:
+        return self.cluster_status.running_engines()
+
+    def _list_missing_engines(self) -> tuple[EngineEntry, ...]:
+        return self.differences.missing_entries()
+
     def _clear_rollout_state(self) -> None:
         """Empties the units' rollout records and the settings history, in memory."""
         self.attempts.record.engines.clear()
@@ -506,6 +519,7 @@ class Wiring:
             ports=self.port_filter.facts(),
         )
         facts = self.attempts.add_facts(facts)
+        facts = self.differences.add_facts(facts)
         facts = self.changes.follower_halts.add_facts(facts)
         if self.controller is None:
             return facts

@@ -13,6 +13,7 @@ from kvtierd.base.http import fetch_text
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import spawn, suppress_and_log, survive_errors, wait_for_event
 from kvtierd.base.wording import join_names
+from kvtierd.cluster.peers.wire import MAX_ENGINES
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.drain import DRAIN_SECONDS, DrainResult, drain
@@ -72,6 +73,7 @@ class GatewayMembership:
         suspect: Returns why it may be hung, else "".
         old_worker: Returns its entry if it was started with older settings than the plan's.
         awaits_proof: Returns whether its first clients should wait a moment for the proof of its hits.
+        missing: Returns the engines that peers expect here in vain. They are reported, so that gateways count them.
 
     Attributes:
         local: The gateway's side on this node.
@@ -85,7 +87,9 @@ class GatewayMembership:
         suspect: Callable[[str], str] = lambda _: "",
         old_worker: Callable[[str], Worker | None] = lambda _: None,
         awaits_proof: Callable[[str], bool] = lambda _: False,
+        missing: Callable[[], tuple[EngineEntry, ...]] = tuple,
     ) -> None:
+        self._missing = missing
         self._awaits_proof = awaits_proof
         self._held_back: set[str] = set()  # the units that were left out for that in the last round
         self._old_worker = old_worker
@@ -175,6 +179,11 @@ class GatewayMembership:
             for view in views
         }
 
+    def _reported_entries(self) -> tuple[EngineEntry, ...]:
+        """Returns the entries of this node's engines, and of those that it lacks."""
+        missing = [entry for entry in self._missing() if entry.unit not in self._entries]
+        return (*self._entries.values(), *missing[: max(0, MAX_ENGINES - len(self._entries))])
+
     def _is_headless(self, unit: str) -> bool:
         spec = self._node.plan.unit(unit) if self._node.plan else None
         return spec is not None and spec.talk is not None and not spec.talk.base_url
@@ -202,7 +211,7 @@ class GatewayMembership:
             # answer to this one must not count as confirming it.
             recipient.wake.clear()
             asked_seconds = monotonic_seconds()
-            report = WorkerReport(tuple(self._entries.values()), self.retired_names)
+            report = WorkerReport(self._reported_entries(), self.retired_names)
             answer = await self._send_report(name, report)
             if answer.routed.keys() != recipient.answer.routed.keys():
                 self._node.supervisor.wake()
@@ -271,7 +280,7 @@ class GatewayMembership:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        report = WorkerReport(tuple(self._entries.values()), self.retired_names)
+        report = WorkerReport(self._reported_entries(), self.retired_names)
         with suppress_and_log("send the last report to the gateways", TimeoutError):
             async with asyncio.timeout(RETRY_SECONDS):
                 await asyncio.gather(*(self._send_report(name, report) for name in self._recipients))
@@ -431,7 +440,7 @@ class GatewayMembership:
         # Without a gateway here, the other nodes' engines are known only by number.
         if local.name not in answers:
             counts = next((answer.counts for answer in answers.values() if answer.counts), ())
-        workers = [worker_message(local.name, entry, answers) for entry in self._entries.values()]
+        workers = [worker_message(local.name, entry, answers) for entry in self._reported_entries()]
         for name, report in sorted(local.reports.items()):
             if name != local.name:
                 answers = {local.name: local.confirmation_for(report)}
