@@ -8,8 +8,20 @@
 groups:
   - name: kvtierd
     rules:
+      # The node of each target. The rule remembers that for a target that is down.
+      - record: kvtierd:node
+        expr: >-
+          group by (cluster, instance, node) (kvtierd_build_info{node!=""})
+          or on (cluster, instance) (last_over_time(kvtierd:node[1d]) and on (cluster, instance) up{job="kvtierd"})
+      # The targets that raise no alert: some node says that they are out for maintenance, and they are not the master.
+      - record: kvtierd:excused
+        expr: >-
+          kvtierd:node and on (cluster, node) kvtierd_cluster_maintenance_timestamp_seconds
+          unless on (cluster, instance) kvtierd_cluster_is_master == 1
       - alert: KvtierdDown
-        expr: up{job="kvtierd"} == 0
+        expr: >-
+          up{job="kvtierd"} == 0
+          unless on (cluster, instance) kvtierd:excused
         for: 2m
         labels: { severity: critical }
         annotations:
@@ -17,10 +29,12 @@ groups:
           description: >-
             The exporter does not answer. Units keep running, but nothing is restarted or decided. Read `journalctl -u kvtierd
             -n 50`; `systemctl start kvtierd` adopts the units. If kvtierd runs, check `[observe] exporter` and its
-            certificates.
+            certificates. For planned work, run `kvtierctl maintenance begin NODE` on another node.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierddown'
       - alert: KvtierdPictureOld
-        expr: kvtierd_picture_age_seconds > 30
+        expr: >-
+          kvtierd_picture_age_seconds > 30
+          unless on (cluster, instance) kvtierd:excused
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -30,7 +44,9 @@ groups:
             `systemctl restart kvtierd` stops no unit.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdpictureold'
       - alert: KvtierdProblems
-        expr: kvtierd_problems > 0
+        expr: >-
+          kvtierd_problems > 0
+          unless on (cluster, instance) kvtierd:excused
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -39,7 +55,9 @@ groups:
             A problem has lasted 15 minutes. `kvtierctl status` lists problems, worst first.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdproblems'
       - alert: KvtierdPaused
-        expr: kvtierd_paused == 1
+        expr: >-
+          kvtierd_paused == 1
+          unless on (cluster, instance) kvtierd:excused
         for: 4h
         labels: { severity: warning }
         annotations:
@@ -48,7 +66,9 @@ groups:
             The node has been paused for 4 hours and takes no policy actions. Run `kvtierctl resume`.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdpaused'
       - alert: KvtierdSeriesLeftOut
-        expr: kvtierd_exporter_left_out > 0
+        expr: >-
+          kvtierd_exporter_left_out > 0
+          unless on (cluster, instance) kvtierd:excused
         for: 1h
         labels: { severity: info }
         annotations:
@@ -59,8 +79,9 @@ groups:
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdseriesleftout'
       - alert: KvtierdValuesFlagged
         expr: >-
-          increase(kvtierd_pool_flagged_values_total[15m]) > 0
-          or increase(kvtierd_engine_flagged_values_total[15m]) > 0
+          (increase(kvtierd_pool_flagged_values_total[15m]) > 0
+          or increase(kvtierd_engine_flagged_values_total[15m]) > 0)
+          unless on (cluster, instance) kvtierd:excused
         for: 5m
         labels: { severity: info }
         annotations:
@@ -73,7 +94,9 @@ groups:
   - name: kvtierd-units
     rules:
       - alert: KvtierdUnitFailed
-        expr: kvtierd_unit_state{state="failed"} == 1
+        expr: >-
+          kvtierd_unit_state{state="failed"} == 1
+          unless on (cluster, instance) kvtierd:excused
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -83,7 +106,9 @@ groups:
             start UNIT`.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdunitfailed'
       - alert: KvtierdUnitRestarts
-        expr: increase(kvtierd_unit_restarts_total[30m]) > 3
+        expr: >-
+          increase(kvtierd_unit_restarts_total[30m]) > 3
+          unless on (cluster, instance) kvtierd:excused
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.unit }} on {{ $labels.instance }} restarts again and again"
@@ -92,7 +117,9 @@ groups:
             logs UNIT` and `dmesg`.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdunitrestarts'
       - alert: KvtierdTierDown
-        expr: kvtierd_tier_state{state="joinable"} == 0
+        expr: >-
+          kvtierd_tier_state{state="joinable"} == 0
+          unless on (cluster, instance) kvtierd:excused
         for: 5m
         labels: { severity: critical }
         annotations:
@@ -105,7 +132,9 @@ groups:
   - name: kvtierd-pool
     rules:
       - alert: KvtierdMetaServiceHung
-        expr: kvtierd_pool_hung_seconds > 15
+        expr: >-
+          kvtierd_pool_hung_seconds > 15
+          unless on (cluster, instance) kvtierd:excused
         for: 15s
         labels: { severity: critical }
         annotations:
@@ -115,7 +144,9 @@ groups:
             can purge the pool.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdmetaservicehung'
       - alert: KvtierdPoolMetricsUnread
-        expr: kvtierd_pool_metrics_up == 0
+        expr: >-
+          kvtierd_pool_metrics_up == 0
+          unless on (cluster, instance) kvtierd:excused
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -125,7 +156,9 @@ groups:
             whether another process has taken `[meta] metrics_port`.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdpoolmetricsunread'
       - alert: KvtierdDrainLasts
-        expr: kvtierd_tier_draining_seconds > 120
+        expr: >-
+          kvtierd_tier_draining_seconds > 120
+          unless on (cluster, instance) kvtierd:excused
         labels: { severity: warning }
         annotations:
           summary: all lookups through the endpoint of {{ $labels.instance }} miss, because a drain does not end
@@ -134,7 +167,9 @@ groups:
             drains for. If none does, run `kvtierctl restart endpoint`.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierddrainlasts'
       - alert: KvtierdGateOff
-        expr: kvtierd_tier_gate_failed == 1
+        expr: >-
+          kvtierd_tier_gate_failed == 1
+          unless on (cluster, instance) kvtierd:excused
         for: 1m
         labels: { severity: warning }
         annotations:
@@ -145,7 +180,9 @@ groups:
             reuse_gate = false` and report it with `kvtierctl support-bundle`.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdgateoff'
       - alert: KvtierdSavesRefused
-        expr: rate(kvtierd_tier_refused_saves_total[2m]) > 0
+        expr: >-
+          rate(kvtierd_tier_refused_saves_total[2m]) > 0
+          unless on (cluster, instance) kvtierd:excused
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -155,7 +192,9 @@ groups:
             that. Look for a frozen or overloaded one with `kvtierctl status --cluster`.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdsavesrefused'
       - alert: KvtierdCopiesFail
-        expr: kvtierd_tier_copies_failing == 1
+        expr: >-
+          kvtierd_tier_copies_failing == 1
+          unless on (cluster, instance) kvtierd:excused
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -169,6 +208,7 @@ groups:
         expr: >-
           rate(kvtierd_pool_failed_allocations_total[5m])
           > 0.01 * rate(kvtierd_pool_allocations_total[5m])
+          unless on (cluster, instance) kvtierd:excused
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -194,6 +234,7 @@ groups:
               unless on (cluster, instance) kvtierd_cluster_is_master
             )
           )
+          unless on (cluster, instance) kvtierd:excused
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -204,7 +245,9 @@ groups:
             shows room (with SSDs: add disk space), or route requests with the same prefixes to the same cluster.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdpooltoosmall'
       - alert: KvtierdSsdOff
-        expr: kvtierd_ssd_on == 0
+        expr: >-
+          kvtierd_ssd_on == 0
+          unless on (cluster, instance) kvtierd:excused
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -213,7 +256,9 @@ groups:
             The pool runs without a disk. `kvtierctl status` says why; `kvtierctl apply` uses it again. See ssd.md.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdssdoff'
       - alert: KvtierdSsdFailed
-        expr: kvtierd_pool_ssd_failed_disks > 0
+        expr: >-
+          kvtierd_pool_ssd_failed_disks > 0
+          unless on (cluster, instance) kvtierd:excused
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -223,7 +268,9 @@ groups:
             status` names on the master.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdssdfailed'
       - alert: KvtierdSsdUnhealthy
-        expr: kvtierd_ssd_healthy == 0
+        expr: >-
+          kvtierd_ssd_healthy == 0
+          unless on (cluster, instance) kvtierd:excused
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -233,7 +280,9 @@ groups:
             `kvtierctl apply`.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdssdunhealthy'
       - alert: KvtierdSsdTemperature
-        expr: kvtierd_ssd_temperature_ok == 0
+        expr: >-
+          kvtierd_ssd_temperature_ok == 0
+          unless on (cluster, instance) kvtierd:excused
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -244,7 +293,9 @@ groups:
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdssdtemperature'
       - alert: KvtierdSsdUnread
         # It looks back, because a restarted kvtierd cannot tell such a disk from one that never had SMART.
-        expr: kvtierd_ssd_on == 1 and last_over_time(kvtierd_ssd_smart_up[7d]) unless kvtierd_ssd_smart_up == 1
+        expr: >-
+          kvtierd_ssd_on == 1 and last_over_time(kvtierd_ssd_smart_up[7d]) unless kvtierd_ssd_smart_up == 1
+          unless on (cluster, instance) kvtierd:excused
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -254,7 +305,9 @@ groups:
             status` has smartctl's message. Read `dmesg` for resets of the disk or its controller, and try `smartctl -x DISK`.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdssdunread'
       - alert: KvtierdSsdWearsOut
-        expr: kvtierd_ssd_life_left_seconds < 90 * 86400
+        expr: >-
+          kvtierd_ssd_life_left_seconds < 90 * 86400
+          unless on (cluster, instance) kvtierd:excused
         for: 30m
         labels: { severity: warning }
         annotations:
@@ -266,7 +319,9 @@ groups:
   - name: kvtierd-engines
     rules:
       - alert: KvtierdEngineUnread
-        expr: kvtierd_engine_up == 0 and kvtierd_engine_ready == 1
+        expr: >-
+          kvtierd_engine_up == 0 and kvtierd_engine_ready == 1
+          unless on (cluster, instance) kvtierd:excused
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -276,7 +331,9 @@ groups:
             of a multi-host engine serve no metrics and do not raise it.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdengineunread'
       - alert: KvtierdEngineUnregistered
-        expr: kvtierd_engine_registered == 0 and kvtierd_engine_uses_pool == 1 and kvtierd_engine_ready == 1
+        expr: >-
+          kvtierd_engine_registered == 0 and kvtierd_engine_uses_pool == 1 and kvtierd_engine_ready == 1
+          unless on (cluster, instance) kvtierd:excused
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -300,9 +357,10 @@ groups:
         # The second half is for the first failure of all: the counter of some engines is born with it.
         # It looks back a day, so that a counter that returns after missed scrapes is not taken for a new one.
         expr: >-
-          increase(kvtierd_engine_failed_loads_total[10m]) > 0
+          (increase(kvtierd_engine_failed_loads_total[10m]) > 0
           or (kvtierd_engine_failed_loads_total > 0
-          unless kvtierd_engine_failed_loads_total == last_over_time(kvtierd_engine_failed_loads_total[1d] offset 10m))
+          unless kvtierd_engine_failed_loads_total == last_over_time(kvtierd_engine_failed_loads_total[1d] offset 10m)))
+          unless on (cluster, instance) kvtierd:excused
         labels: { severity: critical }
         annotations:
           summary: loads of KV from the pool fail in {{ $labels.engine }} on {{ $labels.instance }}
@@ -311,7 +369,9 @@ groups:
             (see KvtierdWrongBlocks). See `kvtierctl logs ENGINE`. If it continues, `kvtierctl status` has the remedy.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdloadsfail'
       - alert: KvtierdNoHits
-        expr: kvtierd_engine_hit_ratio{tier="L3",window="1h"} == 0
+        expr: >-
+          kvtierd_engine_hit_ratio{tier="L3",window="1h"} == 0
+          unless on (cluster, instance) kvtierd:excused
         for: 30m
         labels: { severity: warning }
         annotations:
@@ -325,6 +385,7 @@ groups:
         expr: >-
           kvtierd_engine_l3_verdict{verdict="harms"} == 1
           unless ignoring (verdict) (kvtierd_engine_l3_detached == 1 or kvtierd_engine_uses_pool == 0)
+          unless on (cluster, instance) kvtierd:excused
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -334,7 +395,9 @@ groups:
             observability.md explains.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdpoolharms'
       - alert: KvtierdFirstTokenSlow
-        expr: kvtierd_engine_ttft_p95_seconds > 3 * avg_over_time(kvtierd_engine_ttft_p95_seconds[1d])
+        expr: >-
+          kvtierd_engine_ttft_p95_seconds > 3 * avg_over_time(kvtierd_engine_ttft_p95_seconds[1d])
+          unless on (cluster, instance) kvtierd:excused
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -356,7 +419,9 @@ groups:
             the command that ends it; after a change that is `kvtierctl rollback`.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdclientsnotserved'
       - alert: KvtierdGatewayDown
-        expr: kvtierd_gateway_up == 0
+        expr: >-
+          kvtierd_gateway_up == 0
+          unless on (cluster, instance) kvtierd:excused
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -366,7 +431,9 @@ groups:
             doctor --only gateway`. The engines still answer on their own ports.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdgatewaydown'
       - alert: KvtierdGatewayNoWorkers
-        expr: kvtierd_gateway_healthy_workers == 0
+        expr: >-
+          kvtierd_gateway_healthy_workers == 0
+          unless on (cluster, instance) kvtierd:excused
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -376,7 +443,9 @@ groups:
             check that the gateway's host reaches their ports.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdgatewaynoworkers'
       - alert: KvtierdGatewayModelUnserved
-        expr: kvtierd_gateway_model_workers == 0 and ignoring (model, role) kvtierd_gateway_healthy_workers > 0
+        expr: >-
+          kvtierd_gateway_model_workers == 0 and ignoring (model, role) kvtierd_gateway_healthy_workers > 0
+          unless on (cluster, instance) kvtierd:excused
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -389,6 +458,7 @@ groups:
         expr: >-
           rate(kvtierd_gateway_failed_requests_total[5m])
           > 0.01 * rate(kvtierd_gateway_requests_total[5m])
+          unless on (cluster, instance) kvtierd:excused
         for: 2m
         labels: { severity: critical }
         annotations:
@@ -401,6 +471,7 @@ groups:
         expr: >-
           rate(kvtierd_gateway_rejected_requests_total[5m])
           > 0.01 * rate(kvtierd_gateway_requests_total[5m])
+          unless on (cluster, instance) kvtierd:excused
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -413,7 +484,9 @@ groups:
   - name: kvtierd-hosts
     rules:
       - alert: KvtierdHostMemoryShort
-        expr: kvtierd_host_memory_available_bytes < kvtierd_host_headroom_bytes
+        expr: >-
+          kvtierd_host_memory_available_bytes < kvtierd_host_headroom_bytes
+          unless on (cluster, instance) kvtierd:excused
         for: 5m
         labels: { severity: critical }
         annotations:
@@ -423,7 +496,9 @@ groups:
             L2.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdhostmemoryshort'
       - alert: KvtierdNpuUnhealthy
-        expr: kvtierd_npu_healthy == 0
+        expr: >-
+          kvtierd_npu_healthy == 0
+          unless on (cluster, instance) kvtierd:excused
         for: 2m
         labels: { severity: critical }
         annotations:
@@ -432,7 +507,9 @@ groups:
             A die is not OK. See `npu-smi info -t health -i CARD`, and move the engine to another card.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdnpuunhealthy'
       - alert: KvtierdNpuSmiSilent
-        expr: kvtierd_npu_smi_up == 0
+        expr: >-
+          kvtierd_npu_smi_up == 0
+          unless on (cluster, instance) kvtierd:excused
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -445,7 +522,9 @@ groups:
   - name: kvtierd-cluster
     rules:
       - alert: KvtierdNoMaster
-        expr: kvtierd_cluster_master_known == 0
+        expr: >-
+          kvtierd_cluster_master_known == 0
+          unless on (cluster, instance) kvtierd:excused
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -464,7 +543,9 @@ groups:
             wrong one.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdtwomasters'
       - alert: KvtierdViewOld
-        expr: kvtierd_cluster_view_age_seconds > 60 and kvtierd_cluster_is_master == 0
+        expr: >-
+          kvtierd_cluster_view_age_seconds > 60 and kvtierd_cluster_is_master == 0
+          unless on (cluster, instance) kvtierd:excused
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -474,7 +555,9 @@ groups:
             certificate has expired (`kvtierctl certs show FILE`).
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdviewold'
       - alert: KvtierdCertificateExpires
-        expr: kvtierd_cluster_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        expr: >-
+          kvtierd_cluster_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+          unless on (cluster, instance) kvtierd:excused
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -485,7 +568,9 @@ groups:
             recipes.md.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdcertificateexpires'
       - alert: KvtierdPeerSilent
-        expr: kvtierd_peer_age_seconds > 60
+        expr: >-
+          kvtierd_peer_age_seconds > 60
+          unless on (cluster, node) kvtierd_cluster_maintenance_timestamp_seconds
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -494,7 +579,9 @@ groups:
             A node has not reported its memory for a minute, so the master adds no pool holder there. See `kvtierctl peers`.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdpeersilent'
       - alert: KvtierdKeysDiffer
-        expr: kvtierd_problem{code="cluster.keys-differ"} > 0
+        expr: >-
+          kvtierd_problem{code="cluster.keys-differ"} > 0
+          unless on (cluster, instance) kvtierd:excused
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -504,7 +591,9 @@ groups:
             same `[gateway] api_key_file`, and run `kvtierctl apply` where it has changed.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdkeysdiffer'
       - alert: KvtierdWeightsDiffer
-        expr: kvtierd_problem{code="cluster.weights-differ"} > 0
+        expr: >-
+          kvtierd_problem{code="cluster.weights-differ"} > 0
+          unless on (cluster, instance) kvtierd:excused
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -514,7 +603,9 @@ groups:
             all the same files and `model`, and run `kvtierctl apply` where they have changed.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdweightsdiffer'
       - alert: KvtierdEngineMissing
-        expr: kvtierd_problem{code="cluster.engine-missing"} > 0
+        expr: >-
+          kvtierd_problem{code="cluster.engine-missing"} > 0
+          unless on (cluster, instance) kvtierd:excused
         for: 15m
         labels: { severity: warning }
         annotations:
@@ -523,3 +614,12 @@ groups:
             One side has missed a change. `kvtierctl status` names the engine and the peers. Apply the same `[[engine]]` on this
             host, or take the host out of its `nodes` on the peers.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdenginemissing'
+      - alert: KvtierdModelOut
+        expr: kvtierd_problem{code="cluster.model-out"} > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: the master {{ $labels.instance }} finds no engine for a model whose host is out for maintenance
+          description: >-
+            `kvtierctl status --cluster` names the model and the host. Start its engine there, or run one on another host.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdmodelout'

@@ -17,7 +17,7 @@ tests:
           - exp_labels: { instance: 'a:9476', job: 'kvtierd', severity: 'critical' }
             exp_annotations:
               summary: 'kvtierd''s exporter on a:9476 does not answer'
-              description: "The exporter does not answer. Units keep running, but nothing is restarted or decided. Read `journalctl -u kvtierd -n 50`; `systemctl start kvtierd` adopts the units. If kvtierd runs, check `[observe] exporter` and its certificates."
+              description: "The exporter does not answer. Units keep running, but nothing is restarted or decided. Read `journalctl -u kvtierd -n 50`; `systemctl start kvtierd` adopts the units. If kvtierd runs, check `[observe] exporter` and its certificates. For planned work, run `kvtierctl maintenance begin NODE` on another node."
               runbook_url: https://docs.example.com/kvtierd/metrics.md#kvtierddown
   - name: 'KvtierdPictureOld'
     interval: 15s
@@ -809,3 +809,17 @@ tests:
               summary: 'a:9476 lacks an engine that its peers expect there'
               description: "One side has missed a change. `kvtierctl status` names the engine and the peers. Apply the same `[[engine]]` on this host, or take the host out of its `nodes` on the peers."
               runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdenginemissing
+  - name: 'KvtierdModelOut'
+    interval: 1m
+    input_series:
+      - { series: 'kvtierd_problem{instance="a:9476",code="cluster.model-out"}', values: '1x5' }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: KvtierdModelOut, exp_alerts: [] }
+      - eval_time: 3m
+        alertname: KvtierdModelOut
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', code: 'cluster.model-out', severity: 'critical' }
+            exp_annotations:
+              summary: 'the master a:9476 finds no engine for a model whose host is out for maintenance'
+              description: "`kvtierctl status --cluster` names the model and the host. Start its engine there, or run one on another host."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdmodelout

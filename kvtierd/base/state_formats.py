@@ -151,6 +151,11 @@ TRAFFIC = StateFormat(
     holds="which models were in use, their outages, and the names that were retired",
     when_lost="refusals count as an outage only after the next change",
 )
+MAINTENANCE = StateFormat(
+    "maintenance.json",
+    holds="which hosts of the cluster are out for maintenance",
+    when_lost="the peers tell it again",
+)
 
 # In [paths] runtime, gone after a reboot
 STOPPED_BY_OPERATOR = StateFormat(

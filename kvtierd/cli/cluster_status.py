@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 MAX_ROWS = 20  # of nodes, of problems, and of notes
 WATCH_SECONDS = 3.0  # each refresh calls every node
-_STYLES = {"ok": "green", "stopped": "yellow"}
+_STYLES = {"ok": "green", "stopped": "yellow", "maintenance": "yellow"}
 
 
 def show_cluster_status(settings: Path | None, socket: Path | None, *, watch: bool, as_json: bool) -> None:
@@ -58,7 +58,7 @@ def render(reply: pb.ClusterStatusReply) -> RenderableType:
         nodes.sort(key=_importance_sort_key)
     table = FittedTable("NODE", "ROLE", "STATE", "ENGINES READY", "POOL", right=("ENGINES READY", "POOL"))
     for node in nodes[:MAX_ROWS]:
-        shown_state = "stopped" if node.stopped else node.state
+        shown_state = "stopped" if node.stopped and not _is_out(node) else node.state
         state = styled_text(shown_state.replace("-", " "), style=_STYLES.get(shown_state, "bold red"))
         table.add_row(
             node.name + (" *" if node.this_node else ""),
@@ -88,7 +88,7 @@ def _importance_sort_key(node: pb.ClusterNode) -> tuple[bool, ...]:
         node.role != "master",
         not node.this_node,
         not _problems_to_show(node),
-        not node.stopped,
+        not (node.stopped or _is_out(node)),
         not node.voter,
     )
 
@@ -116,7 +116,7 @@ def _format_headline(reply: pb.ClusterStatusReply) -> str:
 
 
 def _format_engine_and_pool_cells(node: pb.ClusterNode) -> tuple[str, str]:
-    if _is_shut_down(node):
+    if _is_shut_down(node) or (_is_out(node) and not node.HasField("engines_planned")):
         return "-", "-"
     if not node.HasField("engines_planned"):
         return "?", "?"
@@ -129,10 +129,12 @@ def _format_engine_and_pool_cells(node: pb.ClusterNode) -> tuple[str, str]:
 
 def _format_totals(reply: pb.ClusterStatusReply) -> list[str]:
     answering = [node for node in reply.nodes if node.HasField("engines_planned")]
-    scope = "" if len(answering) == len(reply.nodes) else f" ({len(answering)} of {len(reply.nodes)} nodes)"
+    expected = [node for node in reply.nodes if node.HasField("engines_planned") or not _is_out(node)]
+    scope = "" if len(answering) == len(expected) else f" ({len(answering)} of {len(expected)} nodes)"
+    planned = sum(node.engines_ready if _is_out(node) else node.engines_planned for node in answering)
     rates = [_format_hit_rate(tier) for tier in reply.tiers if tier.HasField("hit_rate")]
     lines = [
-        f"engines{scope}: {sum(n.engines_ready for n in answering)} of {sum(n.engines_planned for n in answering)} ready",
+        f"engines{scope}: {sum(n.engines_ready for n in answering)} of {planned} ready",
         f"hit rate{scope}: {', '.join(rates) or 'no running engine has had a request'}",
     ]
     if reply.HasField("pool_capacity_bytes"):
@@ -146,6 +148,10 @@ def _format_totals(reply: pb.ClusterStatusReply) -> list[str]:
 def _format_hit_rate(tier: pb.ClusterTier) -> str:
     whole = "all tokens" if tier.name == "L1" else "the rest"
     return f"{tier.name} {tier.hit_rate:.1%} of {whole}"
+
+
+def _is_out(node: pb.ClusterNode) -> bool:
+    return node.state == "maintenance"
 
 
 def _is_shut_down(node: pb.ClusterNode) -> bool:
@@ -162,8 +168,8 @@ def _problems_to_show(node: pb.ClusterNode) -> Sequence[str]:
 
 
 def _notes_to_show(node: pb.ClusterNode) -> Sequence[str]:
-    """Returns the node's notes; for a node that was shut down on purpose, its problems instead."""
-    return node.problems if _is_shut_down(node) else node.notes
+    """Returns the node's notes; for a node that was shut down on purpose, its problems too."""
+    return [*node.notes, *node.problems] if _is_shut_down(node) else node.notes
 
 
 def _problem_lines(nodes: list[pb.ClusterNode]) -> list[str]:

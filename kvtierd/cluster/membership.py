@@ -16,6 +16,7 @@ from kvtierd.cluster.coordination import Coordination, make_standalone_coordinat
 from kvtierd.cluster.coordinators.standalone import StandaloneCoordinator
 from kvtierd.cluster.leadership import ClusterView, Coordinator, LeadershipState, NodeRole
 from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.marks import MaintenanceMark
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.cluster.peers.server import MAX_ADDED_PEERS
 from kvtierd.cluster.peers.wire import SILENCE_SECONDS
@@ -62,6 +63,8 @@ class ClusterState:
     relay_processes: int = 0
     relay_failures: int = 0
     certificate_ends_unix_seconds: float | None = None
+    node: str = ""
+    hosts_out: tuple[MaintenanceMark, ...] = ()
 
 
 class Membership:
@@ -72,9 +75,13 @@ class Membership:
     Args:
         settings: Returns the settings that were last accepted.
         planned_name: Returns this node's name in its plan, or "" without a plan.
+
+    Attributes:
+        marks: By node, the newest mark of maintenance. The daemon's ``MaintenanceVerbs`` keep it up to date.
     """
 
     def __init__(self, settings: Callable[[], Settings], planned_name: Callable[[], str]) -> None:
+        self.marks: dict[str, MaintenanceMark] = {}
         self._settings = settings
         self._planned_name = planned_name
         self._coordination = make_standalone_coordination(lambda: settings().cluster)
@@ -206,12 +213,22 @@ class Membership:
             if link.facts is not None and (link.facts_at_seconds or 0.0) >= oldest
         }
 
+    @property
+    def hosts_out(self) -> dict[str, MaintenanceMark]:
+        """The marks of the hosts that are out for maintenance, by name."""
+        return {name: mark for name, mark in self.marks.items() if mark.is_out and self.is_clustered}
+
+    def is_excused(self, name: str) -> bool:
+        """Returns whether a host raises no alarm: it is out for maintenance, and not the master, whom all depend on."""
+        mark = self.marks.get(name)
+        return mark is not None and mark.is_out and self.is_clustered and name != self.state().master
+
     def comparable_peer_facts(self) -> dict[str, NodeFacts]:
-        """Returns, by name, the last facts of the peers that answer, however long ago they were last called."""
+        """Returns, by name, the last facts of the peers that answer and are in service, however old those are."""
         return {
             name: link.facts
             for name, link in self.network.links.items()
-            if link.facts is not None and not link.problem
+            if link.facts is not None and not link.problem and not self.is_excused(name)
         }
 
     def send_heartbeats(self) -> bool:
@@ -303,6 +320,8 @@ class Membership:
             why=leadership.why,
             view_age_seconds=None if view is None else self.network.leader_cache.age_seconds(),
             certificate_ends_unix_seconds=None if certificate is None else certificate.ends_unix_seconds,
+            node=self.name,
+            hosts_out=tuple(self.hosts_out.values()),
         )
 
     def problems(self) -> list[Problem]:
@@ -319,6 +338,8 @@ class Membership:
         problems += filter(None, (self.silent_master, self.pending_change))
         problems += self.network.too_old_peers()
         for name, mismatches in self.network.mismatches_by_peer().items():
+            if self.is_excused(name):
+                continue
             hint = "make both nodes equal"
             problems += [PEER_DIFFERS(f"{name}: {text}", hint=hint, subject=name) for text in mismatches]
         return problems
@@ -353,7 +374,7 @@ class Membership:
         for name in self.network.links:
             contact = self.network.contact(name)
             silent = contact.last_answer_seconds is None or contact.last_answer_seconds > CONTACT_SECONDS
-            if contact.voter and contact.problem and silent:
+            if contact.voter and contact.problem and silent and not self.is_excused(name):
                 message = f"the voter {name} cannot be reached"
                 hint = "check that host, and systemctl status kvtierd there"
                 problems.append(VOTER_UNREACHABLE(message, cause=contact.problem, hint=hint, subject=name))

@@ -102,8 +102,9 @@ def render(rules_text: str) -> str:
 
 
 def alert_rules(rules_text: str) -> list[dict[str, Any]]:
-    """Returns the rules of all groups in alerts.yaml, in the file's order."""
-    return [rule for group in yaml.safe_load(rules_text)["groups"] for rule in group["rules"]]
+    """Returns the alerts of all groups in alerts.yaml, in the file's order, without the recording rules."""
+    groups = yaml.safe_load(rules_text)["groups"]
+    return [rule for group in groups for rule in group["rules"] if "alert" in rule]
 
 
 def _wrap_paragraph(text: str) -> str:

@@ -1,10 +1,7 @@
-"""Real daemons, each with its own files: a host that has missed a change is named."""
-
-import json
+"""Real daemons, each with its own files: a host that has missed a change is named, and one that is out is not."""
 
 import pytest
 
-from tests.e2e.model_files import write_model
 from tests.support.cluster_lab import ENGINE, Cluster
 from tests.support.demo_node import kvtierctl
 from tests.support.gateway_lab import wait_for_workers
@@ -34,10 +31,6 @@ def lab():
         yield cluster
 
 
-def cluster_status(node):
-    return json.loads(node.kvtierctl("status", "--cluster", "--json").stdout)
-
-
 def wait_for_codes(node, expected):
     """Waits until the cluster's status has exactly these problems, as pairs of node and code."""
 
@@ -65,14 +58,15 @@ def test_a_gateway_that_keeps_a_withdrawn_key_is_named(lab):
     wait_for_codes(lab["c"], set())
 
 
-def test_a_host_that_lacks_an_engine_or_has_other_weights_is_named(lab, tmp_path_factory):
-    weights = tmp_path_factory.mktemp("weights")
-    write_model(weights / "v1")
-    write_model(weights / "v2", tuned=True)
-
+def test_a_host_that_lacks_an_engine_or_has_other_weights_is_named(lab):
     def apply_coder(name, version):
-        args = ENGINE["args"] | {"served-model-name": "coder"}
-        coder = {"plugin": "refengine", "nodes": ["a", "c"], "model": weights / version, "args": args}
+        coder = {
+            "plugin": "refengine",
+            "nodes": ["a", "c"],
+            "model": "coder",
+            "weights_id": version,
+            **ENGINE,
+        }
         lab[name].configure({"engine": {"coder": coder}})
         kvtierctl(lab[name], *APPLY)
 
@@ -86,3 +80,34 @@ def test_a_host_that_lacks_an_engine_or_has_other_weights_is_named(lab, tmp_path
     apply_coder("c", "v1")
     wait_for_codes(lab["b"], set())
     wait_until(lambda: counts(lab["b"])["coder"] == (2, 2), 30, lambda: str(counts(lab["b"])))
+
+
+def test_a_dead_host_that_is_out_raises_no_alarm_until_a_model_has_no_engine(lab):
+    """It goes on from the last test: coder runs on a and c."""
+    if lab.master() != "a":
+        kvtierctl(lab[lab.master()], "switchover", "a")
+    lab["c"].kill_host()
+    wait_for_codes(lab["b"], {("c", "cluster.no-answer"), ("a", "cluster.voter-unreachable")})
+    assert lab["b"].kvtierctl("peers").returncode == 1
+    assert "not among the peers" in lab["b"].kvtierctl("maintenance", "begin", "nobody").stderr
+
+    print(lab["b"].kvtierctl("maintenance", "begin", "c", "--reason", "a new card").stdout)
+    wait_for_codes(lab["b"], set())
+    wait_until(lambda: counts(lab["b"])["coder"] == (1, 1), 30, lambda: str(counts(lab["b"])))
+    for verb in ("peers", "status"):
+        done = lab["a"].kvtierctl(verb)
+        print(done.stdout)
+        assert (done.returncode, "c is out for maintenance (a new card)" in done.stdout) == (0, True)
+
+    for name in "ab":
+        lab[name].stop_daemon()
+    for name in "ab":
+        lab[name].start_daemon()
+    master = lab.master()
+    wait_for_codes(lab["b"], set())
+    lab["a"].kvtierctl("stop", "coder", "--force")
+    wait_for_codes(lab["b"], {(master, "cluster.model-out")})
+    kvtierctl(lab["a"], "start", "coder", "--wait")
+
+    kvtierctl(lab["a"], "maintenance", "end", "c")
+    wait_for_codes(lab["b"], {("c", "cluster.no-answer"), (master, "cluster.voter-unreachable")})

@@ -102,6 +102,10 @@ def peers(lab):
     return {peer["name"]: (peer["role"], peer["voter"]) for peer in lab.json("host-a", "peers")["peers"]}
 
 
+def states(lab):
+    return {node["name"]: node["state"] for node in lab.json("host-a", "status", "--cluster")["nodes"]}
+
+
 def wait_for_roles(lab, roles):
     """A node that has just started reports no role in its first greeting, and the right one in the next."""
     wait_until(lambda: roles.items() <= peers(lab).items(), 30, lambda: str(peers(lab)))
@@ -326,7 +330,10 @@ def take_a_host_out_for_maintenance(lab, no_request_fails):
         lab.follow("take-out")
         wait_until(lambda: not lab["host-b"].processes(), what="nothing runs on host-b")
         assert lab.master() == "host-a"
+        assert states(lab)["host-b"] == "maintenance"
+        lab.type("host-a# kvtierctl peers")
         lab.follow("bring-back")
+        assert states(lab)["host-b"] == "ok"
         lab.settle(pool_mib=384, workers=4)
     assert_one_hosts_share_is_lost(lab, prompts)
 

@@ -28,6 +28,7 @@ DASHBOARDS = Path(__file__).parents[2] / "docs" / "dashboards"
 ALERTS = (DASHBOARDS / "alerts.yaml").read_text()
 DOCS_URL = '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}'
 NAMES = re.findall(r"^ +- alert: (\w+)$", ALERTS, re.MULTILINE)
+RECORDS = re.findall(r"^ +- record: (\S+)$", ALERTS, re.MULTILINE)
 needs_promtool = pytest.mark.skipif(
     shutil.which("promtool") is None, reason="promtool is not here (apt-get install prometheus)"
 )
@@ -61,7 +62,7 @@ def test_promtool_finds_nothing_wrong_with_the_metrics(state):
 def test_promtool_finds_nothing_wrong_with_the_rules():
     done = promtool("check", "rules", "--lint=all", "--lint-fatal", "alerts.yaml")
     assert done.returncode == 0, done.stdout + done.stderr
-    assert f"{len(NAMES)} rules found" in done.stdout
+    assert f"{len(NAMES + RECORDS)} rules found" in done.stdout
 
 
 @needs_promtool
@@ -195,7 +196,7 @@ async def test_every_dashboard_query_returns_data_and_every_rule_is_well(tmp_pat
                 empty.append((where, expression))
         assert empty == []
         rules = json.loads((await http_request(f"{url}/api/v1/rules")).body)["data"]["groups"]
-        assert sorted(r["name"] for g in rules for r in g["rules"]) == sorted(NAMES)
+        assert sorted(r["name"] for g in rules for r in g["rules"]) == sorted(NAMES + RECORDS)
         assert {r["health"] for g in rules for r in g["rules"]} <= {"ok", "unknown"}
         # What is wrong in the snapshot is seen: a die in alarm, a unit that has failed.
         firing = await until(url, 'ALERTS{alertname="KvtierdNpuUnhealthy"}')
@@ -269,6 +270,18 @@ def test_every_alert_has_a_test_and_a_link_to_its_runbook():
         assert re.search(rf"alertname: {name}\n        exp_alerts:\n          - exp_labels", tested), name
         assert re.search(rf"alertname: {name}, exp_alerts: \[\]", tested), f"{name}: when does it not fire?"
         assert f"runbook_url: '{DOCS_URL}/metrics.md#{name.lower()}'\n" in ALERTS
+
+
+@needs_promtool
+def test_a_host_that_is_out_for_maintenance_raises_no_alert():
+    done = promtool("test", "rules", "maintenance_test.yaml")
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_only_harm_to_the_cluster_or_its_clients_is_not_excused_by_maintenance():
+    rules = re.findall(r"- alert: (\w+)\n((?: {8,}.*\n)+)", ALERTS)
+    kept = {name for name, rule in rules if not re.search("unless on .*(:excused|_maintenance_)", rule)}
+    assert kept == {"KvtierdWrongBlocks", "KvtierdClientsNotServed", "KvtierdTwoMasters", "KvtierdModelOut"}
 
 
 def test_alerts_and_dashboards_use_metrics_that_there_are():

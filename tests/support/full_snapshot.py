@@ -7,6 +7,7 @@ import dataclasses
 from kvtierd.base.events import Event
 from kvtierd.base.problems import Problem
 from kvtierd.cluster.membership import ClusterState
+from kvtierd.cluster.peers.marks import MaintenanceMark
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.export.metric_table import GROUPS, ExporterState
 from kvtierd.daemon.report import NodeState, status_message, tier_messages
@@ -132,7 +133,10 @@ def full(*, notes=("the settings have changed",), gateway=None, **more):
         "now_seconds": NOW + 1, "now_unix_seconds": UNIX, "version": "0.6.0", "snapshot": snapshot(),
         "units": (unit("meta", "meta"), unit("p0", "pool"), unit("e0"), unit("e1", state=UnitState.DEGRADED, reason="slow")),
         "tier": PoolView("joinable", ()),
-        "cluster": ClusterState("master", 7, "host-0", view_age_seconds=0.5, certificate_ends_unix_seconds=NOW + 86400),
+        "cluster": ClusterState(
+            "master", 7, "host-0", view_age_seconds=0.5, certificate_ends_unix_seconds=NOW + 86400,
+            hosts_out=(MaintenanceMark("host-9", 1, True, UNIX, "ann@host-0"),),
+        ),
         "problems": (Problem("card.unfit", "npu 1 is not well"),),
         "events": tuple(
             Event(n, UNIX - 60 + n, ("info", "warning", "error")[n % 3], "unit.ready", "kvtier-engine-e0", f"event {n}")

@@ -8,6 +8,7 @@ from collections import deque
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from kvtierd.cluster.peers.marks import MaintenanceMark
 from kvtierd.plan.network.closed_ports import PortFacts
 from kvtierd.plan.shares import EngineShare
 
@@ -301,6 +302,7 @@ class NodeFacts:
     ports: PortFacts | None = None
     placed_engines: tuple[PlacedEngine, ...] = ()
     gateway_keys: KeyFacts | None = None
+    marks: tuple[MaintenanceMark, ...] = ()
 
 
 def describe_mismatches(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> dict[str, str]:

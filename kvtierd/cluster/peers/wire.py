@@ -43,6 +43,13 @@ from kvtierd.cluster.peers.facts import (
     Replica,
 )
 from kvtierd.cluster.peers.key_match import OFFER_BYTES
+from kvtierd.cluster.peers.marks import (
+    MAX_MARK_CHARS,
+    MAX_MARK_MODELS,
+    MAX_MARK_NUMBER,
+    MaintenanceMark,
+    ServedModel,
+)
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
 from kvtierd.plan.network.closed_ports import PortFacts
@@ -359,8 +366,13 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         incidents=[_incident_to_wire(incident) for incident in facts.incidents],
         placed_engines=_placed_engines_to_wire(facts.placed_engines),
         gateway_keys=None if facts.gateway_keys is None else pb.KeyFacts(**facts.gateway_keys._asdict()),
+        marks=[_mark_to_wire(mark) for mark in facts.marks[:MAX_RANKS]],
         **_CONSTANT_FACTS,
     )
+
+
+def _mark_to_wire(mark: MaintenanceMark) -> pb.MaintenanceMark:
+    return pb.MaintenanceMark(**mark._asdict() | {"models": [model._asdict() for model in mark.models]})
 
 
 def _placed_engines_to_wire(engines: Sequence[PlacedEngine]) -> list[pb.PlacedEngine]:
@@ -552,6 +564,25 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
             map(_placed_engine_from_wire, validate_count("engines", wire.placed_engines, MAX_PLACED_ENGINES))
         ),
         gateway_keys=_key_facts_from_wire(wire.gateway_keys) if wire.HasField("gateway_keys") else None,
+        marks=tuple(map(_mark_from_wire, validate_count("marks", wire.marks, MAX_RANKS))),
+    )
+
+
+def _mark_from_wire(wire: pb.MaintenanceMark) -> MaintenanceMark:
+    """Validates and decodes a mark, cut to the limits since it is passed on. Raises ``cluster.malformed``."""
+
+    def short_text(value: str) -> str:
+        return validate_text("a mark's text", value)[:MAX_MARK_CHARS]
+
+    models = validate_count("models", wire.models, MAX_MARK_MODELS)
+    return MaintenanceMark(
+        node=validate_text("node", wire.node),
+        number=min(wire.number, MAX_MARK_NUMBER),
+        is_out=wire.is_out,
+        since_unix_seconds=validate_seconds("since", wire.since_unix_seconds),
+        by=short_text(wire.by),
+        reason=short_text(wire.reason),
+        models=tuple(ServedModel(short_text(model.name), short_text(model.role)) for model in models),
     )
 
 

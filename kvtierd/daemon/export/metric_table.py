@@ -212,7 +212,7 @@ def _count_omitted_items(state: ExporterState) -> int:
 
 _NODE: Final[MetricGroup[ExporterState]] = MetricGroup((), _single_item, (
     Metric("kvtierd_build_info", "Always 1: the version of kvtierd and the name of the node.",
-           lambda n: {(n.version, n.snapshot.node if n.snapshot else ""): 1}, ("version", "node")),
+           lambda n: {(n.version, n.cluster.node or (n.snapshot.node if n.snapshot else "")): 1}, ("version", "node")),
     Metric("kvtierd_emulated", "1 if this node runs in emulation, so that no figure comes from an NPU.",
            lambda n: n.emulated),
     Metric("kvtierd_problems", "Number of problems that kvtierctl status lists.",
@@ -459,6 +459,8 @@ _CLUSTER: Final[MetricGroup[ClusterState]] = MetricGroup((), _cluster_items, (
            lambda c: c.relay_failures),
     Metric("kvtierd_cluster_certificate_expiry_timestamp_seconds", "When this node's certificate or its CA expires.",
            lambda c: c.certificate_ends_unix_seconds),
+    Metric("kvtierd_cluster_maintenance_timestamp_seconds", "Since when a host is out for maintenance; all nodes export it.",
+           lambda c: {(mark.node, mark.by): mark.since_unix_seconds for mark in c.hosts_out}, ("node", "by")),
 ))  # fmt: skip
 
 _PEERS: Final[MetricGroup[HostSnapshot]] = MetricGroup(("node",), _peer_items, (

@@ -10,7 +10,7 @@ from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job
 from kvtierd.cluster.peers.summary import add_problems, problems_of, to_short_line
 from kvtierd.cluster.peers.wire import MAX_ENGINES, MAX_MESSAGE_BYTES, MAX_MODELS, MAX_PROBLEMS
-from kvtierd.cluster.v1.peers_pb2 import NodeSummary
+from kvtierd.cluster.v1.peers_pb2 import NodeSummary, Traffic
 from kvtierd.control.handlers import verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.difference_watch import DifferenceWatch
@@ -246,13 +246,40 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary]) -> 
             message = peer.problem or f"no answer within {ASK_SECONDS:g} s"
             hint = "" if peer.stopped else "check that host, and systemctl status kvtierd there"
             node.problem_records.append(problem_message(NO_ANSWER(message, hint=hint, subject=peer.name)))
+        if peer.HasField("maintenance"):
+            _show_maintenance(node, peer.maintenance, is_master=peer.name == peers.master)
         node.problems.extend(record.text for record in node.problem_records)
+    in_service = {node.name for node in reply.nodes if node.state != "maintenance"}
     reply.emulated = any(summary.emulated for summary in answers.values())
     gateways = {name: s.gateway_traffic for name, s in answers.items() if s.HasField("gateway_traffic")}
-    reply.models.extend(model_rows(gateways, [summary.engine_traffic for summary in answers.values()]))
-    reply.notes.extend(engine_differences(answers))
+    engines = [
+        s.engine_traffic if name in in_service else _ready_part(s.engine_traffic)
+        for name, s in answers.items()
+    ]
+    reply.models.extend(model_rows(gateways, engines))
+    reply.notes.extend(engine_differences({name: s for name, s in answers.items() if name in in_service}))
     reply.tiers.extend(_sum_tiers(summaries.values()))
     return reply
+
+
+def _show_maintenance(node: pb.ClusterNode, maintenance: pb.HostMaintenance, *, is_master: bool) -> None:
+    """Adds the mark, and makes notes of the node's problems. The master's stay, since they are the cluster's."""
+    node.maintenance.CopyFrom(maintenance)
+    node.notes.insert(0, maintenance.text)
+    if is_master:
+        return
+    has_answered = node.state != "no-answer"
+    node.state = "maintenance"
+    node.notes.extend(record.text for record in node.problem_records if has_answered)
+    del node.problem_records[:]
+
+
+def _ready_part(traffic: Traffic) -> Traffic:
+    """Returns the figures of a host that is out, in which only its ready engines count."""
+    ready = Traffic(models=traffic.models, outages=traffic.outages)
+    for row in ready.models:
+        row.engines = row.ready_engines
+    return ready
 
 
 def _set_pool_size(reply: pb.ClusterStatusReply, master: NodeSummary) -> None:

@@ -100,8 +100,10 @@ function otherNodes(s, what, names) {
 function clusterNotes(s) {
   const c = s.cluster_status;
   if (!c) return [];
-  const stopped = c.nodes.filter(n => n.stopped).map(n => n.name);
-  return [...c.notes, otherNodes(s, "other nodes are paused, or have a change to finish", c.nodes_with_notes),
+  const stopped = c.nodes.filter(n => n.stopped && !n.maintenance).map(n => n.name);
+  // This node's own notes name the hosts that are out.
+  const out = c.nodes.filter(n => n.maintenance).map(n => n.name);
+  return [...c.notes, otherNodes(s, "other nodes are paused, or have a change to finish", c.nodes_with_notes.filter(name => !out.includes(name))),
     otherNodes(s, "stopped on purpose", stopped)].filter(Boolean);
 }
 function faultOf(p) { return p.cluster_wide ? [p.code, p.unit, p.subject].join() : p.text; }
@@ -153,9 +155,9 @@ function showNodes(s) {
   const partial = c.nodes.some(n => n.engines_planned === null) ? " (without the nodes whose figures are unknown)" : "";
   $("cluster").textContent = rates && `Hit rate since the engines started: ${rates}${partial}`;
   fill("nodes", c.nodes.map(n => {
-    const none = n.engines_planned === null && !n.stopped ? "?" : NONE;
+    const none = n.engines_planned === null && !n.stopped && !n.maintenance ? "?" : NONE;
     const pool = bytes(n.pool_bytes) + (n.pool_bytes === n.planned_pool_bytes ? "" : " of " + bytes(n.planned_pool_bytes));
-    const state = n.stopped ? "stopped" : n.state;
+    const state = n.stopped && n.state !== "maintenance" ? "stopped" : n.state;
     const remarks = el("div");
     remarks.append(...n.problems.map(text => el("div", text)), ...n.notes.map(text => el("div", "note: " + text, "warn")));
     return row([...nodeCells(n),
