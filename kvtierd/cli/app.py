@@ -51,6 +51,7 @@ GROUPS = {
         "promote": ("cluster:promote", "Make this node the master after the old one is lost."),
         "pause": ("cluster:pause", "Suspend policy actions and this node's candidacy."),
         "resume": ("cluster:resume", "End the pause."),
+        "maintenance": ("maintenance:maintenance_app", "Mark a host as out, so that it raises no alarm."),
         "voters": ("voters:voters_app", "Change the voters, or recover a lost majority."),
         "join": ("join:join", "Make this host a node, from its bundle."),
         "certs": ("certs:certs_app", "Manage the nodes' certificates."),

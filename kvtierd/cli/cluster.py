@@ -30,12 +30,12 @@ MAX_WAIT_SECONDS = 600
 def peers(settings: SettingsOption = None, socket: SocketOption = None, as_json: JsonOption = False) -> None:
     """Show the nodes of the cluster: the master, since when and why it is the master, and each node's state.
 
-    Exit 1 when a node cannot be reached, or differs in settings or versions that must match.
+    Exit 1 when a node in service cannot be reached, or differs in settings or versions that must match.
 
     JSON: cluster, mode, role (of this node), epoch, master, since (unix seconds), why, view_age_seconds,
     lease_left_seconds, paused, problems; peers: name, address, voter, witness, this_node, role, epoch,
     last_contact_seconds, version, memcache_version, clock_offset_seconds, settings_digest, differences, problem,
-    uptime_seconds, stopped (on purpose). null is unknown.
+    uptime_seconds, stopped (on purpose), maintenance {by, since, reason, text}. null is unknown.
     """
     with connect(settings, socket) as client:
         reply = client.peers()
@@ -176,6 +176,9 @@ def _print_peers(reply: pb.PeersReply, as_json: bool) -> None:
         console.print(table)
     for problem in reply.problems:
         console.print(f"! {problem}", style="bold red")
+    for peer in reply.peers:
+        if peer.HasField("maintenance"):
+            print_text(f"note: {peer.name} is {peer.maintenance.text}")
 
 
 def _format_headline(reply: pb.PeersReply) -> str:

@@ -70,6 +70,10 @@ EXAMPLES: dict[str, dict[str, str]] = {
     "promote": {"Take over, once the old master is powered off": "kvtierctl promote --force"},
     "pause": {"Suspend automatic actions during maintenance": "kvtierctl pause --reason 'firmware update'"},
     "resume": {"Allow automatic actions again": "kvtierctl resume"},
+    "maintenance begin": {
+        "Raise no alarm for host-b": "kvtierctl maintenance begin host-b --reason 'new card'"
+    },
+    "maintenance end": {"Watch host-b again": "kvtierctl maintenance end host-b"},
     "voters accept": {
         "Accept the edited list of voters": "kvtierctl voters accept",
         "Accept a list from which host-c was deleted": "kvtierctl voters accept --removed host-c",

@@ -64,8 +64,9 @@ def status(
     counts [{model, role, routed, engines}] (of all nodes, on a node without a gateway)}. null is unknown.
 
     JSON with --cluster: cluster, mode, master, epoch, pool_capacity_bytes, pool_used_bytes, at; tiers [{name, query_tokens,
-    hit_tokens, hit_rate}]; nodes [{name, role, voter, witness, this_node, version, state ("ok", "problems", "no-answer"),
-    engines_ready, engines_planned, pool_bytes, planned_pool_bytes, problems, problem_records, notes, stopped (on purpose)}];
+    hit_tokens, hit_rate}]; nodes [{name, role, voter, witness, this_node, version, state ("ok", "problems", "no-answer",
+    "maintenance"), engines_ready, engines_planned, pool_bytes, planned_pool_bytes, problems, problem_records, notes,
+    stopped (on purpose), maintenance {by, since, reason, text}}];
     notes (where the engines of one model differ); emulated.
     """
     if as_json:

@@ -31,6 +31,7 @@ SLOW_CALL_SECONDS = {
     "Purge": 660.0,  # it goes on for as long as it makes progress
     "Promote": 30.0,
     "ClusterStatus": 15.0,
+    "Maintenance": 60.0,  # it calls all peers twice
     # These three may first quiesce the MetaService.
     "ControlUnit": 60.0,
     "StopAll": 60.0,

@@ -200,6 +200,14 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             close=parts.close_policy,
         ),
         Component(
+            name="maintenance",
+            step=lambda _: parts.maintenance.run_round(),
+            step_without_plan=parts.maintenance.run_round,
+            topic=Topic.CLUSTER,
+            problems=parts.maintenance.problems,
+            notes=parts.maintenance.notes,
+        ),
+        Component(
             name="differences",
             step=parts.differences.run_round,
             topic=Topic.CLUSTER,

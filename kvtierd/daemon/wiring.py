@@ -32,6 +32,7 @@ from kvtierd.daemon.storage import StorageWatch
 from kvtierd.daemon.verbs.cluster import ClusterVerbs
 from kvtierd.daemon.verbs.cluster_status import ClusterStatusVerbs
 from kvtierd.daemon.verbs.logs import LogVerbs
+from kvtierd.daemon.verbs.maintenance import MaintenanceVerbs
 from kvtierd.daemon.verbs.policy import PolicyVerbs
 from kvtierd.daemon.verbs.service import NodeVerbs
 from kvtierd.daemon.verbs.settings_history import SettingsHistoryVerbs
@@ -265,6 +266,7 @@ class Wiring:
             has_new_settings=self.attempts.has_new_settings,
         )
         cluster = ClusterVerbs(node, pool, mastership, self.switchover)
+        self.maintenance = MaintenanceVerbs(node, gateway.local)
         self.logs = LogVerbs(node, cluster.events)
         self.differences = DifferenceWatch(node, self.gateway_keys, self._list_running_engines)
         self.cluster_status = ClusterStatusVerbs(
@@ -331,7 +333,7 @@ class Wiring:
             preview=self.applier.preview,
         )
         history = SettingsHistoryVerbs(self.node, self.settings_recorder, self.applier, self.verdicts)
-        return units, cluster, policy, history, self.logs
+        return units, cluster, policy, history, self.logs, self.maintenance
 
     # -- the control socket
 
@@ -517,6 +519,7 @@ class Wiring:
             incidents=self.healer.incidents.all,
             proofs=self.hit_proofs.local_facts(),
             ports=self.port_filter.facts(),
+            marks=self.maintenance.marks_for_peers(),
         )
         facts = self.attempts.add_facts(facts)
         facts = self.differences.add_facts(facts)

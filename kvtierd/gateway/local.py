@@ -100,6 +100,15 @@ class LocalGateway:
         """The live mapping of each node's latest report of its engines. Saved reports are restored on first use."""
         return self._file.load(lambda content: _reports_adapter().validate_python(content["nodes"]), {})
 
+    def counted_reports(self) -> dict[str, WorkerReport]:
+        """Returns the reports, in which a host that is out for maintenance has only the engines that get requests."""
+        reports = dict(self.reports)
+        routed = self.routed or ()
+        for name in self._node.membership.hosts_out.keys() & reports.keys():
+            engines = [e for e in reports[name].engines if e.worker is not None and e.worker.id in routed]
+            reports[name] = dataclasses.replace(reports[name], engines=tuple(engines))
+        return reports
+
     def count_routed_by_model(self) -> tuple[ModelWorkers, ...]:
         """Returns how many engines of each model and role the gateway routes to; empty while that is not known."""
         plan = self._plan
@@ -285,7 +294,7 @@ class LocalGateway:
             self.further_ranks = sum(state.routable for state in states.values()) - len(routable)
             self.routed = in_flight.keys()
             self._last_answer = Confirmation(
-                in_flight, counts=count_engines(self.reports.values(), in_flight)
+                in_flight, counts=count_engines(self.counted_reports().values(), in_flight)
             )
         except KvtierError as error:
             self._last_answer = Confirmation(problem=error.message_with_reason())

@@ -292,6 +292,15 @@ class GatewayMembership:
         names = sorted(self._plan.nodes) if self._plan is not None else ()
         return {name: self._recipients[name] for name in names if name in self._recipients}
 
+    def _needed_gateways(self) -> dict[str, _Recipient]:
+        """Returns the gateways without the silent ones that are out for maintenance; all, if none would be left."""
+        gateways = self._gateway_recipients()
+        hosts_out = self._node.membership.hosts_out
+        needed = {
+            name: each for name, each in gateways.items() if not (each.answer.problem and name in hosts_out)
+        }
+        return needed or gateways
+
     def _has_changed_recently(self, unit: str) -> bool:
         """Returns whether the engine's worker or listing has changed within ``CONFIRM_SECONDS``."""
         # ``run_round`` records a time for every unit in ``_entries``, and callers pass no other.
@@ -435,13 +444,13 @@ class GatewayMembership:
         local = self.local
         if plan is None:
             return None
-        answers = {name: gateway.answer for name, gateway in self._gateway_recipients().items()}
+        answers = {name: gateway.answer for name, gateway in self._needed_gateways().items()}
         counts: tuple[EngineCount, ...] = ()
         # Without a gateway here, the other nodes' engines are known only by number.
         if local.name not in answers:
             counts = next((answer.counts for answer in answers.values() if answer.counts), ())
         workers = [worker_message(local.name, entry, answers) for entry in self._reported_entries()]
-        for name, report in sorted(local.reports.items()):
+        for name, report in sorted(local.counted_reports().items()):
             if name != local.name:
                 answers = {local.name: local.confirmation_for(report)}
                 workers += [worker_message(name, entry, answers) for entry in report.engines]
@@ -507,7 +516,7 @@ class GatewayMembership:
     def problems(self) -> Iterator[Problem]:
         """Yields the gateways that have long failed to confirm or to serve, and a failure to save the reports."""
         now = monotonic_seconds()
-        for name, gateway in self._gateway_recipients().items():
+        for name, gateway in self._needed_gateways().items():
             if gateway.answer.problem and now - gateway.answered_seconds > 3 * CONFIRM_SECONDS:
                 yield UNCONFIRMED(
                     f"the gateway on {name} does not confirm its workers",
@@ -523,7 +532,7 @@ class GatewayMembership:
     def _find_unusable(self, plan: GatewayPlan) -> Problem | None:
         """Returns why no gateway can serve a client, unless a start, a stop or a unit's own problem explains it."""
         node = self._node
-        answers = [gateway.answer for gateway in self._gateway_recipients().values()]
+        answers = [gateway.answer for gateway in self._needed_gateways().values()]
         if not answers or any(answer.problem for answer in answers) or node.is_stopped:
             return None
         is_running = any(answer.running for answer in answers)

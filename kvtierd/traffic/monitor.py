@@ -222,6 +222,9 @@ class TrafficMonitor:
         run = None if instance is None else f"{instance} {digest}"
         source.update(now_seconds, unix_seconds(), run, models, retired)
         figures = source.figures(now_seconds, unix_seconds(), is_scraped=observation is not None)
+        counted = engines_by_model(local.counted_reports(), local.routed or ())
+        for row in figures.models:
+            row.engines = counted[row.model].engines if row.model in counted else 0
         local.traffic = truncate_traffic(figures) if instance is not None else None
 
     def _record_lost_address(self, record: ServiceRecord, url: str, role: str) -> None:

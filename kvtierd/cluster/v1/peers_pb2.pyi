@@ -149,7 +149,7 @@ class WatchRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ...) -> None: ...
 
 class NodeFacts(_message.Message):
-    __slots__ = ("node", "version", "memcache_version", "hash_seed", "world_size", "protocol", "settings_digest", "role", "epoch", "master", "uptime_seconds", "endpoint_life", "survivors_missing", "clean_epoch", "memory", "ranks", "engines", "busy_groups", "engine_parts", "engine_keys", "part_runs", "shared_settings", "max_rank_bytes", "members_run", "meta_runs", "farewell", "incidents", "attempts", "why_crash_purges", "takes_turns", "disproved_attempts", "replicas", "linked_ranks", "follower_halts", "proofs", "ports", "placed_engines", "gateway_keys")
+    __slots__ = ("node", "version", "memcache_version", "hash_seed", "world_size", "protocol", "settings_digest", "role", "epoch", "master", "uptime_seconds", "endpoint_life", "survivors_missing", "clean_epoch", "memory", "ranks", "engines", "busy_groups", "engine_parts", "engine_keys", "part_runs", "shared_settings", "max_rank_bytes", "members_run", "meta_runs", "farewell", "incidents", "attempts", "why_crash_purges", "takes_turns", "disproved_attempts", "replicas", "linked_ranks", "follower_halts", "proofs", "ports", "placed_engines", "gateway_keys", "marks")
     class SharedSettingsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -202,6 +202,7 @@ class NodeFacts(_message.Message):
     PORTS_FIELD_NUMBER: _ClassVar[int]
     PLACED_ENGINES_FIELD_NUMBER: _ClassVar[int]
     GATEWAY_KEYS_FIELD_NUMBER: _ClassVar[int]
+    MARKS_FIELD_NUMBER: _ClassVar[int]
     node: str
     version: str
     memcache_version: str
@@ -240,7 +241,33 @@ class NodeFacts(_message.Message):
     ports: PortFacts
     placed_engines: _containers.RepeatedCompositeFieldContainer[PlacedEngine]
     gateway_keys: KeyFacts
-    def __init__(self, node: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., hash_seed: _Optional[str] = ..., world_size: _Optional[int] = ..., protocol: _Optional[str] = ..., settings_digest: _Optional[str] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., endpoint_life: _Optional[str] = ..., survivors_missing: _Optional[int] = ..., clean_epoch: _Optional[int] = ..., memory: _Optional[_Union[HostMemory, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[OwnRank, _Mapping]]] = ..., engines: _Optional[_Iterable[_Union[EngineIdentity, _Mapping]]] = ..., busy_groups: _Optional[_Iterable[str]] = ..., engine_parts: _Optional[_Iterable[_Union[EnginePart, _Mapping]]] = ..., engine_keys: _Optional[_Iterable[_Union[EngineKeys, _Mapping]]] = ..., part_runs: _Optional[_Iterable[_Union[PartRun, _Mapping]]] = ..., shared_settings: _Optional[_Mapping[str, str]] = ..., max_rank_bytes: _Optional[int] = ..., members_run: _Optional[bool] = ..., meta_runs: _Optional[bool] = ..., farewell: _Optional[str] = ..., incidents: _Optional[_Iterable[_Union[Incident, _Mapping]]] = ..., attempts: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., why_crash_purges: _Optional[str] = ..., takes_turns: _Optional[bool] = ..., disproved_attempts: _Optional[_Iterable[str]] = ..., replicas: _Optional[_Iterable[_Union[Replica, _Mapping]]] = ..., linked_ranks: _Optional[_Iterable[int]] = ..., follower_halts: _Optional[_Mapping[str, str]] = ..., proofs: _Optional[_Iterable[_Union[ProofFacts, _Mapping]]] = ..., ports: _Optional[_Union[PortFacts, _Mapping]] = ..., placed_engines: _Optional[_Iterable[_Union[PlacedEngine, _Mapping]]] = ..., gateway_keys: _Optional[_Union[KeyFacts, _Mapping]] = ...) -> None: ...
+    marks: _containers.RepeatedCompositeFieldContainer[MaintenanceMark]
+    def __init__(self, node: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., hash_seed: _Optional[str] = ..., world_size: _Optional[int] = ..., protocol: _Optional[str] = ..., settings_digest: _Optional[str] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., endpoint_life: _Optional[str] = ..., survivors_missing: _Optional[int] = ..., clean_epoch: _Optional[int] = ..., memory: _Optional[_Union[HostMemory, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[OwnRank, _Mapping]]] = ..., engines: _Optional[_Iterable[_Union[EngineIdentity, _Mapping]]] = ..., busy_groups: _Optional[_Iterable[str]] = ..., engine_parts: _Optional[_Iterable[_Union[EnginePart, _Mapping]]] = ..., engine_keys: _Optional[_Iterable[_Union[EngineKeys, _Mapping]]] = ..., part_runs: _Optional[_Iterable[_Union[PartRun, _Mapping]]] = ..., shared_settings: _Optional[_Mapping[str, str]] = ..., max_rank_bytes: _Optional[int] = ..., members_run: _Optional[bool] = ..., meta_runs: _Optional[bool] = ..., farewell: _Optional[str] = ..., incidents: _Optional[_Iterable[_Union[Incident, _Mapping]]] = ..., attempts: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., why_crash_purges: _Optional[str] = ..., takes_turns: _Optional[bool] = ..., disproved_attempts: _Optional[_Iterable[str]] = ..., replicas: _Optional[_Iterable[_Union[Replica, _Mapping]]] = ..., linked_ranks: _Optional[_Iterable[int]] = ..., follower_halts: _Optional[_Mapping[str, str]] = ..., proofs: _Optional[_Iterable[_Union[ProofFacts, _Mapping]]] = ..., ports: _Optional[_Union[PortFacts, _Mapping]] = ..., placed_engines: _Optional[_Iterable[_Union[PlacedEngine, _Mapping]]] = ..., gateway_keys: _Optional[_Union[KeyFacts, _Mapping]] = ..., marks: _Optional[_Iterable[_Union[MaintenanceMark, _Mapping]]] = ...) -> None: ...
+
+class MaintenanceMark(_message.Message):
+    __slots__ = ("node", "number", "is_out", "since_unix_seconds", "by", "reason", "models")
+    class Model(_message.Message):
+        __slots__ = ("name", "role")
+        NAME_FIELD_NUMBER: _ClassVar[int]
+        ROLE_FIELD_NUMBER: _ClassVar[int]
+        name: str
+        role: str
+        def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ...) -> None: ...
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    IS_OUT_FIELD_NUMBER: _ClassVar[int]
+    SINCE_UNIX_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    BY_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    MODELS_FIELD_NUMBER: _ClassVar[int]
+    node: str
+    number: int
+    is_out: bool
+    since_unix_seconds: float
+    by: str
+    reason: str
+    models: _containers.RepeatedCompositeFieldContainer[MaintenanceMark.Model]
+    def __init__(self, node: _Optional[str] = ..., number: _Optional[int] = ..., is_out: _Optional[bool] = ..., since_unix_seconds: _Optional[float] = ..., by: _Optional[str] = ..., reason: _Optional[str] = ..., models: _Optional[_Iterable[_Union[MaintenanceMark.Model, _Mapping]]] = ...) -> None: ...
 
 class PlacedEngine(_message.Message):
     __slots__ = ("unit", "nodes", "served_name", "role", "spans_hosts", "weights_digest")

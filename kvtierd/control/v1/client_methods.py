@@ -80,6 +80,9 @@ class ClientMethods:
     def pause(self, on: bool | None = None, reason: str | None = None) -> pb.PeersReply:
         return self._call("Pause", pb.PauseRequest(on=on, reason=reason))
 
+    def maintenance(self, node: str | None = None, is_out: bool | None = None, by: str | None = None, reason: str | None = None) -> pb.MaintenanceReply:
+        return self._call("Maintenance", pb.MaintenanceRequest(node=node, is_out=is_out, by=by, reason=reason))
+
     def why(self, unit: str | None = None, last: int | None = None) -> pb.WhyReply:
         return self._call("Why", pb.WhyRequest(unit=unit, last=last))
 

@@ -138,7 +138,7 @@ class PeersRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class Peer(_message.Message):
-    __slots__ = ("name", "address", "voter", "witness", "this_node", "role", "epoch", "last_contact_seconds", "version", "memcache_version", "clock_offset_seconds", "settings_digest", "differences", "differing_facts", "problem", "uptime_seconds", "stopped")
+    __slots__ = ("name", "address", "voter", "witness", "this_node", "role", "epoch", "last_contact_seconds", "version", "memcache_version", "clock_offset_seconds", "settings_digest", "differences", "differing_facts", "problem", "uptime_seconds", "stopped", "maintenance")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     VOTER_FIELD_NUMBER: _ClassVar[int]
@@ -156,6 +156,7 @@ class Peer(_message.Message):
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     UPTIME_SECONDS_FIELD_NUMBER: _ClassVar[int]
     STOPPED_FIELD_NUMBER: _ClassVar[int]
+    MAINTENANCE_FIELD_NUMBER: _ClassVar[int]
     name: str
     address: str
     voter: bool
@@ -173,7 +174,46 @@ class Peer(_message.Message):
     problem: str
     uptime_seconds: float
     stopped: bool
-    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., voter: _Optional[bool] = ..., witness: _Optional[bool] = ..., this_node: _Optional[bool] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., last_contact_seconds: _Optional[float] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., clock_offset_seconds: _Optional[float] = ..., settings_digest: _Optional[str] = ..., differences: _Optional[_Iterable[str]] = ..., differing_facts: _Optional[_Iterable[str]] = ..., problem: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., stopped: _Optional[bool] = ...) -> None: ...
+    maintenance: HostMaintenance
+    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., voter: _Optional[bool] = ..., witness: _Optional[bool] = ..., this_node: _Optional[bool] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., last_contact_seconds: _Optional[float] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., clock_offset_seconds: _Optional[float] = ..., settings_digest: _Optional[str] = ..., differences: _Optional[_Iterable[str]] = ..., differing_facts: _Optional[_Iterable[str]] = ..., problem: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., stopped: _Optional[bool] = ..., maintenance: _Optional[_Union[HostMaintenance, _Mapping]] = ...) -> None: ...
+
+class HostMaintenance(_message.Message):
+    __slots__ = ("by", "since", "reason", "text")
+    BY_FIELD_NUMBER: _ClassVar[int]
+    SINCE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    by: str
+    since: float
+    reason: str
+    text: str
+    def __init__(self, by: _Optional[str] = ..., since: _Optional[float] = ..., reason: _Optional[str] = ..., text: _Optional[str] = ...) -> None: ...
+
+class MaintenanceRequest(_message.Message):
+    __slots__ = ("node", "is_out", "by", "reason")
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    IS_OUT_FIELD_NUMBER: _ClassVar[int]
+    BY_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    node: str
+    is_out: bool
+    by: str
+    reason: str
+    def __init__(self, node: _Optional[str] = ..., is_out: _Optional[bool] = ..., by: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
+
+class MaintenanceReply(_message.Message):
+    __slots__ = ("node", "is_out", "was_out", "is_master", "not_told")
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    IS_OUT_FIELD_NUMBER: _ClassVar[int]
+    WAS_OUT_FIELD_NUMBER: _ClassVar[int]
+    IS_MASTER_FIELD_NUMBER: _ClassVar[int]
+    NOT_TOLD_FIELD_NUMBER: _ClassVar[int]
+    node: str
+    is_out: bool
+    was_out: bool
+    is_master: bool
+    not_told: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, node: _Optional[str] = ..., is_out: _Optional[bool] = ..., was_out: _Optional[bool] = ..., is_master: _Optional[bool] = ..., not_told: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PeersReply(_message.Message):
     __slots__ = ("cluster", "mode", "role", "epoch", "master", "since", "why", "view_age_seconds", "lease_left_seconds", "paused", "peers", "problems")
@@ -208,7 +248,7 @@ class ClusterStatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ClusterNode(_message.Message):
-    __slots__ = ("name", "role", "voter", "witness", "this_node", "version", "state", "engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes", "problems", "notes", "stopped", "problem_records")
+    __slots__ = ("name", "role", "voter", "witness", "this_node", "version", "state", "engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes", "problems", "notes", "stopped", "problem_records", "maintenance")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
     VOTER_FIELD_NUMBER: _ClassVar[int]
@@ -224,6 +264,7 @@ class ClusterNode(_message.Message):
     NOTES_FIELD_NUMBER: _ClassVar[int]
     STOPPED_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_RECORDS_FIELD_NUMBER: _ClassVar[int]
+    MAINTENANCE_FIELD_NUMBER: _ClassVar[int]
     name: str
     role: str
     voter: bool
@@ -239,7 +280,8 @@ class ClusterNode(_message.Message):
     notes: _containers.RepeatedScalarFieldContainer[str]
     stopped: bool
     problem_records: _containers.RepeatedCompositeFieldContainer[ProblemRecord]
-    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., voter: _Optional[bool] = ..., witness: _Optional[bool] = ..., this_node: _Optional[bool] = ..., version: _Optional[str] = ..., state: _Optional[str] = ..., engines_ready: _Optional[int] = ..., engines_planned: _Optional[int] = ..., pool_bytes: _Optional[int] = ..., planned_pool_bytes: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., stopped: _Optional[bool] = ..., problem_records: _Optional[_Iterable[_Union[ProblemRecord, _Mapping]]] = ...) -> None: ...
+    maintenance: HostMaintenance
+    def __init__(self, name: _Optional[str] = ..., role: _Optional[str] = ..., voter: _Optional[bool] = ..., witness: _Optional[bool] = ..., this_node: _Optional[bool] = ..., version: _Optional[str] = ..., state: _Optional[str] = ..., engines_ready: _Optional[int] = ..., engines_planned: _Optional[int] = ..., pool_bytes: _Optional[int] = ..., planned_pool_bytes: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., stopped: _Optional[bool] = ..., problem_records: _Optional[_Iterable[_Union[ProblemRecord, _Mapping]]] = ..., maintenance: _Optional[_Union[HostMaintenance, _Mapping]] = ...) -> None: ...
 
 class ClusterTier(_message.Message):
     __slots__ = ("name", "query_tokens", "hit_tokens", "hit_rate")

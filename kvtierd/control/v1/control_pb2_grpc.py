@@ -139,6 +139,11 @@ class ControlStub:
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.PauseRequest.SerializeToString,
                 response_deserializer=kvtierd_dot_v1_dot_control__pb2.PeersReply.FromString,
                 _registered_method=True)
+        self.Maintenance = channel.unary_unary(
+                '/kvtierd.v1.Control/Maintenance',
+                request_serializer=kvtierd_dot_v1_dot_control__pb2.MaintenanceRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_control__pb2.MaintenanceReply.FromString,
+                _registered_method=True)
         self.Why = channel.unary_unary(
                 '/kvtierd.v1.Control/Why',
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.WhyRequest.SerializeToString,
@@ -319,6 +324,13 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Maintenance(self, request, context):
+        """Marks any host of the cluster as out for maintenance, or as back.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Why(self, request, context):
         """Rule evaluations and recent actions, for one unit or for all.
         """
@@ -466,6 +478,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.Pause,
                     request_deserializer=kvtierd_dot_v1_dot_control__pb2.PauseRequest.FromString,
                     response_serializer=kvtierd_dot_v1_dot_control__pb2.PeersReply.SerializeToString,
+            ),
+            'Maintenance': grpc.unary_unary_rpc_method_handler(
+                    servicer.Maintenance,
+                    request_deserializer=kvtierd_dot_v1_dot_control__pb2.MaintenanceRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_control__pb2.MaintenanceReply.SerializeToString,
             ),
             'Why': grpc.unary_unary_rpc_method_handler(
                     servicer.Why,
@@ -1065,6 +1082,33 @@ class Control:
             '/kvtierd.v1.Control/Pause',
             kvtierd_dot_v1_dot_control__pb2.PauseRequest.SerializeToString,
             kvtierd_dot_v1_dot_control__pb2.PeersReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Maintenance(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtierd.v1.Control/Maintenance',
+            kvtierd_dot_v1_dot_control__pb2.MaintenanceRequest.SerializeToString,
+            kvtierd_dot_v1_dot_control__pb2.MaintenanceReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -13,6 +13,7 @@ from kvtierd.cluster.peers.facts import describe_mismatches
 from kvtierd.cluster.peers.heartbeat import SMALL_CLUSTER
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.verbs.maintenance import mark_message
 from kvtierd.errors import ClusterError
 from kvtierd.node.state import Node
 from kvtierd.plan.memcache.limits import why_meta_restart_empties
@@ -90,6 +91,8 @@ class ClusterVerbs:
                 mismatches = describe_mismatches(local_facts, link.facts)
                 shown.differences.extend(mismatches)
                 shown.differing_facts.extend(mismatches.values())
+            if node.membership.is_excused(peer.name):
+                continue
             reply.problems.extend(f"{peer.name}: {text}" for text in shown.differences)
             if shown.problem:
                 reply.problems.append(f"{peer.name}: {shown.problem}")
@@ -103,6 +106,8 @@ class ClusterVerbs:
         name = peer.name
         shown = pb.Peer(name=name, address=peer.address, voter=peer.voter, witness=peer.witness)
         shown.this_node = name == network.node
+        if mark := self._node.membership.hosts_out.get(name):
+            shown.maintenance.CopyFrom(mark_message(mark))
         facts = network.facts() if shown.this_node else network.links[name].facts
         if facts is not None:
             shown.role = facts.role

@@ -271,7 +271,8 @@ def check_peers_reachable(context: CheckContext) -> Outcome:
     peers = _reported_peers(context)
     if not peers or context.daemon is None:
         return absent("no kvtierd of a cluster answers here")
-    outcomes = [warn(f"{p.get('name')}: {p['problem']}") for p in peers if p.get("problem")]
+    in_service = [p for p in peers if not p.get("maintenance")]
+    outcomes = [warn(f"{p.get('name')}: {p['problem']}") for p in in_service if p.get("problem")]
     master = context.daemon.peers.get("master")
     if not master:
         outcomes.append(
