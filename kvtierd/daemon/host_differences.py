@@ -50,8 +50,8 @@ def find_missing_engines(
 def describe_missing_engine(missing: MissingEngine) -> Problem:
     name = unit_name(missing.engine.unit)
     return ENGINE_MISSING(
-        f"this host lacks {name}, which the settings of {join_names(missing.expected_by)} place here",
-        hint="apply the same [[engine]] here, or take this host out of its nodes there",
+        f"this host lacks {name}, which is expected here by {join_names(missing.expected_by)}",
+        hint='apply the same [[engine]] here, or take this host out of its "nodes" there',
         subject=name,
     )
 

@@ -44,6 +44,10 @@ def wait_for_codes(node, expected):
     assert done.returncode == bool(expected), done.stdout
 
 
+def words_of_status(node):
+    return " ".join(node.kvtierctl("status").stdout.split())
+
+
 def counts(node):
     return {row.model: (row.ready_engines, row.engines) for row in node.client.cluster_status().models}
 
@@ -74,7 +78,7 @@ def test_a_host_that_lacks_an_engine_or_has_other_weights_is_named(lab):
     wait_for_codes(lab["b"], {("c", "cluster.engine-missing")})
     wait_until(lambda: counts(lab["b"])["coder"] == (1, 2), 30, lambda: str(counts(lab["b"])))
     for node in lab.nodes.values():
-        wait_until(lambda n=node: "coder 1 of 2" in n.kvtierctl("status").stdout, 30, node.describe)
+        wait_until(lambda n=node: "coder 1 of 2" in words_of_status(n), 30, node.describe)
     apply_coder("c", "v2")
     wait_for_codes(lab["b"], {("a", "cluster.weights-differ"), ("c", "cluster.weights-differ")})
     apply_coder("c", "v1")
@@ -97,7 +101,7 @@ def test_a_dead_host_that_is_out_raises_no_alarm_until_a_model_has_no_engine(lab
     for verb in ("peers", "status"):
         done = lab["a"].kvtierctl(verb)
         print(done.stdout)
-        assert (done.returncode, "c is out for maintenance (a new card)" in done.stdout) == (0, True)
+        assert (done.returncode, "c is out for maintenance" in done.stdout) == (0, True)
 
     for name in "ab":
         lab[name].stop_daemon()

@@ -58,6 +58,9 @@ TEST_OF_STEP = {
     "restarter": _ROUND + "test_a_queued_restart_replaces_the_process",
 
     "policy": _HEALING,
+    "maintenance": _ROUND + "test_a_mark_of_maintenance_outlives_the_daemon_that_has_heard_it[True]",
+    "no-plan:maintenance": _ROUND + "test_a_mark_of_maintenance_outlives_the_daemon_that_has_heard_it[False]",
+    "differences": _ROUND + "test_an_engine_that_a_peer_expects_here_is_missed",
     "exporter": _ROUND + "test_metrics_are_served",
 }  # fmt: skip
 

@@ -11,6 +11,7 @@ from kvtierd.base import tasks
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordination import Coordination
 from kvtierd.cluster.membership import Membership
+from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.daemon.loop import NodeDaemon
 from kvtierd.node.state import PlanState
 from kvtierd.plan.model import NodePlan
@@ -156,6 +157,7 @@ async def open_labs(directory, monkeypatch):
     monkeypatch.setattr(tasks, "_failures", {})
     monkeypatch.setattr(Coordination, "start", lambda *_: None)
     monkeypatch.setattr(Membership, "send_heartbeats", lambda _: True)
+    monkeypatch.setattr(PeerNetwork, "send_heartbeats", mock.AsyncMock(return_value=set()))
     monkeypatch.setattr("kvtierd.daemon.preconditions.blocking_checks", lambda _: [])
     monkeypatch.setattr(
         "kvtierd.observe.host.read_npus", mock.AsyncMock(return_value=((), [], (), "missing"))

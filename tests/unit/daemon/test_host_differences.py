@@ -89,7 +89,7 @@ MISSING = ["cluster.engine-missing"]
 
 def test_a_difference_is_named_at_once_and_reaches_the_metrics_when_it_has_settled(host):
     assert host.codes_after(0) == [MISSING, []]
-    assert "lacks engine-coder, which the settings of a place here" in host.watch.notes()[0]
+    assert "lacks engine-coder, which is expected here by a" in host.watch.notes()[0]
     assert host.codes_after(SETTLED_SECONDS) == [MISSING, MISSING]
     assert host.watch.notes() == []
     host.peers["a"] = facts(CODER._replace(nodes=("a",)))

@@ -11,10 +11,11 @@ import pytest
 
 from kvtierd.base.http import fetch_text
 from kvtierd.base.sockets import listeners_on
-from kvtierd.base.state_formats import GOOD_SETTINGS
+from kvtierd.base.state_formats import GOOD_SETTINGS, MAINTENANCE
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.cluster.membership import Membership
-from kvtierd.cluster.peers.facts import Incident, NodeFacts
+from kvtierd.cluster.peers.facts import Incident, NodeFacts, PlacedEngine
+from kvtierd.cluster.peers.marks import MaintenanceMark
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.engines.drain import DrainResult
 from kvtierd.gateway.workers import Confirmation
@@ -217,6 +218,26 @@ async def test_a_follower_ends_the_metaservice_that_it_still_runs(make_lab, monk
     await lab.adopt(META)
     lab.plan(META, master="b")
     await lab.run_until(lambda: not lab.backend.pid(META.id))
+
+
+async def test_an_engine_that_a_peer_expects_here_is_missed(make_lab):
+    lab = make_lab(cluster=FOLLOWER)
+    lab.plan(master="b")
+    lab.hear(NodeFacts("b", placed_engines=(PlacedEngine(ENGINE.id, ("a", "b")),)))
+    await lab.round()
+    assert InOrder("lacks engine-one") in (await lab.status()).notes
+
+
+@pytest.mark.parametrize("has_plan", [True, False])
+async def test_a_mark_of_maintenance_outlives_the_daemon_that_has_heard_it(make_lab, has_plan):
+    lab = make_lab(cluster=FOLLOWER)
+    lab.plan(master="b")
+    if not has_plan:
+        lab.node.set_plan(None)
+    mark = MaintenanceMark("b", 1, True, 5.0, "ann@b")
+    lab.hear(NodeFacts("b", marks=(mark,)))
+    await lab.run_until((lab.node.state_dir / MAINTENANCE.name).exists)
+    assert make_lab(cluster=FOLLOWER).node.membership.marks == {"b": mark}
 
 
 async def test_no_unit_starts_while_a_switchover_holds_the_calls(make_lab, monkeypatch):
