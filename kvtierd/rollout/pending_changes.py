@@ -16,6 +16,7 @@ from kvtierd.rollout.attempts import AttemptTracker
 from kvtierd.rollout.decision import RolloutInputs, find_retried_failure, why_halted
 from kvtierd.rollout.halts import has_values
 from kvtierd.rollout.revision import (
+    CONTENT_KEYS,
     POOL_KINDS,
     Change,
     Contents,
@@ -166,9 +167,13 @@ class PendingChanges:
     def _drop_if_replaced(self, restart: Restart, halted: Change, change: Change | None) -> None:
         """Drops a halted request, with an event, if the values that it was to bring were taken back or replaced.
 
-        The request must not go ahead, since a copy may be half done. Automatic requests stay.
+        The request must not go ahead, since a copy may be half done. Automatic requests stay, and so does an
+        operator's restart for weights or an image that are still the same.
         """
-        has_same_values = change is not None and has_values(change.target, halted.values)
+        contents = {key: value for key, value in halted.values.items() if key in CONTENT_KEYS}
+        # An apply that corrects the settings asks again for those, but not for the weights or the image.
+        asked_for = contents if contents and restart.requester == "operator" else halted.values
+        has_same_values = change is not None and has_values(change.target, asked_for)
         # Weights that can be read again after a lost mount have not been replaced.
         if restart.is_automatic or has_same_values or not halted.readable:
             return

@@ -15,7 +15,7 @@ from tests.rollouts.scripts import Script, draw_script
 
 DIRECTORY = Path(__file__).parent
 TRANSCRIPTS = sorted(DIRECTORY.glob("transcripts/*.txt"))
-SEEDS = range(10, 22)
+SEEDS = (*range(10, 22), 990907854)  # the last corrects a setting while a restart for new weights is halted
 
 pytestmark = pytest.mark.timeout(600)
 
