@@ -230,6 +230,14 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             notes=parts.restart_record.notes,
             change_notes=parts.restart_record.notes,
         ),
+        # After the record of restarts, which queues those that the last daemon has left.
+        Component(
+            name="stale-weights",
+            step=lambda _: parts.stale_weights.run_round(),
+            topic=Topic.ENGINES,
+            problems=parts.stale_weights.problems,
+            cancel=parts.stale_weights.job.cancel,
+        ),
         # From here on after the components that queue restarts, so that these can begin in the same round.
         Component(
             name="pending-changes",

@@ -96,6 +96,7 @@ from kvtierd.rollout.renames import EngineRenames
 from kvtierd.rollout.restart_record import RestartRecord
 from kvtierd.rollout.scheduler import RestartScheduler
 from kvtierd.rollout.settings_recorder import SettingsRecorder
+from kvtierd.rollout.stale_weights import StaleWeights
 from kvtierd.rollout.starts import RevisionSelector
 from kvtierd.rollout.unapplied_edits import UnappliedEdits
 from kvtierd.settings import Settings
@@ -158,6 +159,7 @@ class Wiring:
             node, self.attempts.record, self._is_pool_up, self._bad_change_unix_seconds
         )
         self.edits = UnappliedEdits(node, self.attempts, self.settings_recorder.edited_files)
+        self.stale_weights = StaleWeights(node, self.attempts, identities, self.edits.reverted_engines)
         self.starts = RevisionSelector(node, self.attempts, identities, self.edits)
 
         probes = EngineProbes(self._find_driver)

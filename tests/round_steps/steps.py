@@ -54,6 +54,7 @@ TEST_OF_STEP = {
     "freeze-watch": _FROZEN,
     "pool-memory": _ROUND + "test_a_pool_outside_its_hugepages_is_named",
     "restart-record": _ROUND + "test_the_next_daemon_shows_the_restarts_of_the_last_one",
+    "stale-weights": "tests/rollouts/test_rollouts.py::test_transcript[switched_link_of_the_only_engine_is_a_problem]",
     "pending-changes": _HALT,
     "restarter": _ROUND + "test_a_queued_restart_replaces_the_process",
 
