@@ -10,15 +10,15 @@ from typing import NamedTuple, cast
 from unittest import mock
 
 import numpy as np
+from kvtierd.cli.rollout import watch
 from numpy.typing import NDArray
 
-from kvtierd.cli.rollout import watch
-from kvtierd.cli.rollout.verdict import RolloutCheck, Thresholds
 from kvtierd.control.client import ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation
 from kvtierd.plan.model import NodePlan
+from kvtierd.rollout.verdict.checks import RolloutCheck, Thresholds
 
 DEFAULT_LIMITS = Thresholds(1800, 60, 300, 30, 0.01, 1.5, 0.1)
 # vLLM's bounds.

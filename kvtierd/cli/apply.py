@@ -25,6 +25,7 @@ from kvtierd.cli.common import (
     was_given,
 )
 from kvtierd.cli.interruption import set_interrupt_notice
+from kvtierd.cli.rollback.failure import FailureNotice
 from kvtierd.cli.wait_option import WAIT_SECONDS
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import DaemonUnreachableError, KvtierError, UsageError
@@ -32,9 +33,9 @@ from kvtierd.errors import DaemonUnreachableError, KvtierError, UsageError
 if TYPE_CHECKING:
     from kvtierd.cli.rollback.own_change import OwnChangeTracker
     from kvtierd.cli.rollback.steps import Rollback
-    from kvtierd.cli.rollout.verdict import RolloutCheck, RolloutVerdict, Thresholds
     from kvtierd.control.client import ControlClient
     from kvtierd.control.v1 import control_pb2 as pb
+    from kvtierd.rollout.verdict.checks import Thresholds
 
 _WAIT_PANEL = "With --wait"
 _DAY_SECONDS = 86400
@@ -93,9 +94,9 @@ def apply(
     returns while the restarts go on. On a terminal it asks before the pool is emptied, or a name in use loses its last
     engine, unless --yes or --json is given; exit 1 when the answer is no.
 
-    With --wait it measures the traffic, applies, waits for the units and compares failed requests, TTFT and hit rate with
-    before. A failed start is "bad", and so is losing a name in use without --retire. A change that has not been tried
-    within the time is "unproven". Exit 1 when the verdict is "bad" or "unproven"; the new
+    With --wait it measures the traffic, applies, waits for the units and compares each affected model's failed requests,
+    TTFT and hit rate with before. A failed start is "bad", and so is losing a name in use without --retire. A change
+    that has not been tried within the time is "unproven". Exit 1 when the verdict is "bad" or "unproven"; the new
     settings stay in force, unless --rollback takes bad ones back. --rollback takes back only this command's change, and
     nothing once other settings were applied.
 
@@ -104,8 +105,9 @@ def apply(
     changed_settings [{key, old, new}], key_changes, other_engines, halted_restarts,
     deadlocked_restarts [{unit, why}], not_serving, lost_names, notes,
     known_notes (those that the earlier plan had too), dry_run. With --wait also
-    verdict ("good", "bad", "unproven", "ready", "unchanged"), why, checks [{name, result, detail, before, after, limit}],
-    thresholds. After a rollback also rollback: what rollback --wait prints, or {error}.
+    verdict ("good", "bad", "unproven", "ready", "unchanged"), why,
+    checks [{name, result, detail, before, after, limit, model}], thresholds.
+    After a rollback also rollback: what rollback --wait prints, or {error, bad_settings_in_force}.
     """
     _check_usage(context)
     set_interrupt_notice("nothing was changed")
@@ -118,7 +120,7 @@ def apply(
                 client, retired_names, may_ask=not yes and is_interactive()
             )
         if wait:
-            from kvtierd.cli.rollout.verdict import Thresholds
+            from kvtierd.rollout.verdict.checks import Thresholds
 
             wait_limit = _wait_limit(context, timeout)
             # The arguments are in the order of the fields of ``Thresholds``.
@@ -132,16 +134,8 @@ def apply(
                 max_hit_rate_drop,
                 wait_limit.follows_starts,
             )
-            report = _reject_before_applying(
-                client, limits, retired_names, own_change, as_json=as_json
-            ) or _apply_and_wait(
-                client,
-                limits,
-                announced_lines,
-                retired_names,
-                as_json=as_json,
-                record=True,
-                own_change=own_change,
+            report = _apply_and_wait(
+                client, limits, announced_lines, retired_names, own_change, as_json=as_json
             )
             if not as_json:
                 print_text(f"verdict: {report['verdict']}")
@@ -256,7 +250,8 @@ def rollback(
     if to is not None and last_good:
         raise UsageError("--to and --last-good both choose the settings", hint="leave one out")
     set_interrupt_notice("nothing was changed")
-    with open_settings_history(settings, socket, state) as store:
+    failure = FailureNotice("" if show_list or dry_run else "the settings to be taken back stay in force")
+    with failure, open_settings_history(settings, socket, state) as store:
         if store.client is not None:
             warn_of_ignored(context, "while the daemon runs", "state")
         if show_list:
@@ -279,7 +274,7 @@ def rollback(
         if may_ask and way_back.confirmation_prompt and not typer.confirm(way_back.confirmation_prompt):
             raise KvtierError("not rolled back: nothing was changed", code="rollback.declined")
         wait_limit = _wait_limit(context, timeout) if wait else None
-        report = _roll_back(way_back, store.client, wait_limit, as_json=as_json)
+        report = _roll_back(way_back, store.client, wait_limit, failure, as_json=as_json)
     if wait and not as_json:
         print_text(f"verdict: {report['verdict']}")
     if as_json:
@@ -332,92 +327,44 @@ def _try_preview(client: ControlClient) -> pb.ReloadReply:
         return control_pb2.ReloadReply()
 
 
-def _reject_before_applying(
-    client: ControlClient,
-    limits: Thresholds,
-    retired_names: list[str],
-    own_change: OwnChangeTracker | None,
-    *,
-    as_json: bool,
-) -> dict[str, Any] | None:
-    """Reports the verdict "bad", without applying, for a change that --rollback is sure to take back.
-
-    Such a change takes the last engine from a name in use. Marks ``own_change`` as withheld and returns the fields for
-    --json. Returns ``None`` for any other change, and without --rollback.
-    """
-    from kvtierd.cli.rollout.readiness import check_lost_names
-    from kvtierd.cli.rollout.verdict import RolloutVerdict
-
-    if own_change is None:
-        return None
-    preview = _try_preview(client)
-    loss = check_lost_names(preview, retired_names)
-    if loss is None:
-        return None
-    own_change.record_withheld()
-    return _report_verdict(preview, RolloutVerdict.BAD, [loss], limits, as_json=as_json)
-
-
 def _apply_and_wait(
     client: ControlClient,
     limits: Thresholds,
     announced_lines: list[str],
     retired_names: list[str],
+    own_change: OwnChangeTracker | None,
     *,
     as_json: bool,
-    record: bool,
-    own_change: OwnChangeTracker | None = None,
 ) -> dict[str, Any]:
-    """Measures the traffic, applies the settings, waits for the verdict and returns the fields for --json.
+    """Has the daemon apply and judge the settings, and returns the fields for --json.
 
-    Unless ``as_json``, prints the checks, and the changes that are not in ``announced_lines``. With ``record``, sets
-    the Ctrl-C notice and, if anything has changed, sends the verdict to the daemon for the history of good settings.
-    ``own_change`` is only told of the change: nothing is rolled back here.
+    Unless ``as_json``, prints the checks, and the changes that are not in ``announced_lines``. ``own_change`` is only
+    told of the change: nothing is rolled back here.
     """
+    from kvtierd.cli.apply_wait import VerdictWait, report_judgement
     from kvtierd.cli.progress import ProgressLine
-    from kvtierd.cli.rollout.record import fetch_change_number, record_verdict
-    from kvtierd.cli.rollout.watch import RolloutWatch
 
+    def on_applying(change: pb.AppliedChange) -> None:
+        if own_change is not None:
+            own_change.change = change
+        _set_wait_interrupt_notice(own_change)
+
+    def on_applied(change: pb.AppliedChange) -> None:
+        if own_change is not None:
+            own_change.change = change
+        if not as_json and not change.reply.dry_run:
+            _print_applied(change.reply, announced_lines)
+
+    wait = VerdictWait(
+        limits,
+        retired_names,
+        withhold_loss=own_change is not None,
+        on_applying=on_applying,
+        on_applied=on_applied,
+    )
     with ProgressLine(quiet=as_json) as say:
-        watch = RolloutWatch(client, limits, say, retired_names)
-        watch.measure_baseline()
-        if own_change is not None:
-            own_change.record_before_apply()  # after the measurement, during which somebody may have applied other settings
-        if record:  # a rollback has said what its interruption leaves
-            _set_wait_interrupt_notice(own_change)
-        reply = watch.apply()
-        change = fetch_change_number(client) if record else None
-        if own_change is not None:
-            own_change.record_applied(change)
-        if not as_json:
-            # An empty message removes the progress line before other text is printed.
-            say("")
-            _print_applied(reply, announced_lines)
-        verdict, checks = watch.wait_for_verdict()
-    if change is not None and watch.has_changed:
-        record_verdict(client, change, verdict, watch.refusing_engines)
-    if watch.key_warning:
-        warn(watch.key_warning)
-    return _report_verdict(reply, verdict, checks, limits, as_json=as_json)
-
-
-def _report_verdict(
-    reply: pb.ReloadReply,
-    verdict: RolloutVerdict,
-    checks: list[RolloutCheck],
-    limits: Thresholds,
-    *,
-    as_json: bool,
-) -> dict[str, Any]:
-    """Prints the checks unless ``as_json``, and returns the fields for --json."""
-    from kvtierd.cli.rollout.verdict import RolloutResult, RolloutVerdict
-
-    decisive = RolloutResult.FAIL if verdict == RolloutVerdict.BAD else RolloutResult.UNKNOWN
-    why = "; ".join(f"{check.name}: {check.detail}" for check in checks if check.result == decisive)
-    if not as_json:
-        print_text(*(f"{check.result:<9}{check.name:<18}{check.detail}" for check in checks))
-    report = {"verdict": verdict, "why": why, "checks": [dataclasses.asdict(check) for check in checks]}
-    return message_dict(reply) | report | {"thresholds": dataclasses.asdict(limits)}
+        judgement = wait.run(client, say)
+    return report_judgement(judgement, as_json=as_json) | {"thresholds": dataclasses.asdict(limits)}
 
 
 def _set_wait_interrupt_notice(own_change: OwnChangeTracker | None) -> None:
@@ -440,7 +387,7 @@ def _prepare_auto_rollback(settings: Path | None, socket: Path | None) -> OwnCha
     with open_settings_history(settings, socket) as store:
         if store.client is not None and store.history.last_applied is None:
             warn("no settings have proved good on this node yet, so --rollback has none to return to")
-    return OwnChangeTracker(settings, socket)
+    return OwnChangeTracker()
 
 
 def _roll_back_own_change(
@@ -460,31 +407,46 @@ def _roll_back_own_change(
     set_interrupt_notice(
         "the bad settings stay in force: the rollback has not begun", f"{own_change.rollback_command} --wait"
     )
+    remains = (
+        "the bad settings stay in the files" if own_change.is_withheld else "the bad settings stay in force"
+    )
+    failure = FailureNotice(remains, f"{own_change.rollback_command} --wait")
     try:
-        with open_settings_history(settings, socket) as store:
+        with failure, open_settings_history(settings, socket) as store:
             way_back = own_change.plan_rollback(store)
             if not as_json:
                 print_text("", *way_back.announcement_lines(cost_lines(way_back.preview)))
             own_change.check_still_in_force(store)  # again, since planning the way back takes seconds
-            return _roll_back(way_back, store.client, wait_limit, as_json=as_json)
+            return _roll_back(way_back, store.client, wait_limit, failure, as_json=as_json)
     except KvtierError as error:
         if not as_json:
             raise
-        return {"error": error.as_dict()}  # the verdict must be printed all the same
+        # The verdict must be printed all the same.
+        return {
+            "error": error.as_dict(),
+            "bad_settings_in_force": not (failure.is_applied or own_change.is_withheld),
+        }
 
 
 def _roll_back(
-    way_back: Rollback, client: ControlClient | None, wait_limit: WaitLimit | None, *, as_json: bool
+    way_back: Rollback,
+    client: ControlClient | None,
+    wait_limit: WaitLimit | None,
+    failure: FailureNotice,
+    *,
+    as_json: bool,
 ) -> dict[str, Any]:
     """Restores and applies the files, prints the outcome unless ``as_json``, and returns the fields for --json.
 
     With a ``wait_limit``, waits for the units. Without a ``client``, restores the files and raises
-    ``DaemonUnreachableError``.
+    ``DaemonUnreachableError``. Tells ``failure`` how far it has come.
     """
-    from kvtierd.cli.rollout.verdict import Thresholds
+    from kvtierd.cli.apply_wait import VerdictWait, report_judgement
+    from kvtierd.cli.progress import ProgressLine
+    from kvtierd.rollout.verdict.checks import Thresholds
 
-    command = f"kvtierctl rollback --to {way_back.settings_id} --wait"
-    set_interrupt_notice("the rollback is not finished", command)
+    failure.retry_command = f"kvtierctl rollback --to {way_back.settings_id} --wait"
+    set_interrupt_notice("the rollback is not finished", failure.retry_command)
     kept_lines = way_back.restore_files()
     if not as_json:
         print_text("", *kept_lines)
@@ -494,31 +456,35 @@ def _roll_back(
             hint="systemctl start kvtierd, then kvtierctl apply",
             code="rollback.not-applied",
         )
-    announced_lines = cost_lines(way_back.preview)
+    failure.are_files_restored = True
     retired_names = list(way_back.preview.lost_names)  # or the outage would advise another rollback
-    try:
-        if wait_limit is not None:
-            # The traffic before a rollback is no measure, so only the units are waited for.
-            limits = Thresholds(wait_limit.seconds, 0, 0, 1, 0, 1, 0, wait_limit.follows_starts)
-            report = _apply_and_wait(
-                client, limits, announced_lines, retired_names, as_json=as_json, record=False
-            )
-            del report["thresholds"]
-            if not as_json:
-                print_text(_describe_rollback_result(report["verdict"], way_back.settings_id))
-            return report | way_back.json_fields()
+
+    def on_applied(reply: pb.ReloadReply) -> None:
+        failure.is_applied = True
+        if not as_json:
+            _print_applied(reply, cost_lines(way_back.preview))
+
+    if wait_limit is None:
         reply = client.reload(restart_changed=True, retired_names=retired_names)
-    except KvtierError as error:
-        error.message = f"the files are restored, but the rollback is not finished: {error.message}"
-        error.hint = "; ".join(filter(None, (error.hint, "then run kvtierctl rollback again")))
-        raise
-    if not as_json:
-        _print_applied(reply, announced_lines)
-        if reply.stale_units or reply.changed_down_units or reply.new_units or reply.removed_units:
+        on_applied(reply)
+        if not as_json and (
+            reply.stale_units or reply.changed_down_units or reply.new_units or reply.removed_units
+        ):
             print_text(
                 "this is still under way: kvtierctl status shows how far it is; rollback --wait waits for it"
             )
-    return message_dict(reply) | way_back.json_fields()
+        return message_dict(reply) | way_back.json_fields()
+    # The traffic before a rollback is no measure, so only the units are waited for.
+    limits = Thresholds(wait_limit.seconds, 0, 0, 1, 0, 1, 0, wait_limit.follows_starts)
+    wait = VerdictWait(
+        limits, retired_names, is_rollback=True, on_applied=lambda change: on_applied(change.reply)
+    )
+    with ProgressLine(quiet=as_json) as say:
+        judgement = wait.run(client, say)
+    report = report_judgement(judgement, as_json=as_json)
+    if not as_json:
+        print_text(_describe_rollback_result(judgement.verdict, way_back.settings_id))
+    return report | way_back.json_fields()
 
 
 def _describe_rollback_result(verdict: str, settings_id: int) -> str:

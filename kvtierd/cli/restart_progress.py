@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 from kvtierd.cli.common import warn
 from kvtierd.cli.progress import ProgressLine
-from kvtierd.cli.rollout.readiness import describe_wait
 from kvtierd.errors import KvtierError
 from kvtierd.plan.units import resolve_unit
+from kvtierd.rollout.verdict.readiness import describe_wait
 
 if TYPE_CHECKING:
     from kvtierd.control.client import ControlClient

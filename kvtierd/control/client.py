@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Self
@@ -23,8 +24,7 @@ SLOW_CALL_SECONDS = {
     "Reload": 600.0,  # hundreds of GiB of hugepages take minutes
     "PreviewApply": 600.0,
     "PreviewRollback": 600.0,
-    "SaveHistory": 30.0,  # this and the next wait for the disk
-    "ReportVerdict": 30.0,
+    "SaveHistory": 30.0,  # it waits for the disk
     "ResetPolicy": 300.0,
     "SwitchL3": 120.0,  # the pool is drained, and the engine joins or leaves it after the wait
     "FlushEngine": 60.0,
@@ -81,10 +81,12 @@ class ControlClient(ClientMethods):
 
     def _stream(self, rpc: str, request: Any) -> Iterator[Any]:
         """Yields the replies of a streaming RPC, without a deadline if it follows. Raises ``KvtierError``."""
-        seconds = None if getattr(request, "follow", False) else STREAM_SECONDS
+        has_signs_of_life = rpc == "ApplyAndJudge"
+        seconds = None if has_signs_of_life or getattr(request, "follow", False) else STREAM_SECONDS
         try:
             self._check_release(STREAM_SECONDS)
-            yield from getattr(self._stub, rpc)(request, timeout=seconds)
+            call = getattr(self._stub, rpc)(request, timeout=seconds)
+            yield from _until_silent(call) if has_signs_of_life else call
         except grpc.RpcError as error:
             raise self._translate_error(error, STREAM_SECONDS) from None
 
@@ -106,7 +108,7 @@ class ControlClient(ClientMethods):
             return sent
         if error.code() == grpc.StatusCode.UNAVAILABLE:
             return self._unreachable_error(error)
-        if error.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
+        if error.code() in {grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.CANCELLED}:
             return DaemonUnreachableError(
                 f"kvtierd did not answer on {self._path} within {seconds:.0f} s", hint="see kvtierd's log"
             )
@@ -143,3 +145,21 @@ class ControlClient(ClientMethods):
             why=details.rpartition("error:")[2].strip(),
             hint="systemctl status kvtierd says whether it has ended, and why; its units run on without it",
         )
+
+
+def _until_silent(call: Any) -> Iterator[Any]:
+    """Yields the replies of a call, and cancels the call if one takes ``STREAM_SECONDS`` or the caller gives up."""
+    try:
+        while True:
+            timer = threading.Timer(STREAM_SECONDS, call.cancel)
+            timer.daemon = True
+            timer.start()
+            try:
+                reply = next(call, None)
+            finally:
+                timer.cancel()
+            if reply is None:
+                return
+            yield reply
+    finally:
+        call.cancel()

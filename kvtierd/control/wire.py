@@ -12,6 +12,7 @@ from kvtierd.errors import KvtierError, UsageError
 
 METADATA_KEY = "kvtierd-error-bin"
 MAX_MESSAGE_BYTES = 8 * 1024 * 1024
+SIGN_OF_LIFE_SECONDS = 5.0  # between the updates of ApplyAndJudge, at most
 CHANNEL_OPTIONS: tuple[tuple[str, Any], ...] = (
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
     ("grpc.max_send_message_length", MAX_MESSAGE_BYTES),

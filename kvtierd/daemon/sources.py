@@ -73,7 +73,7 @@ class NodeSources:
             disks=lambda: [self._disk_watch.snapshot(disk) for disk in self._planned_disks()],
             curve=self._curve.current_curve,
             polls={
-                "gateway metrics": Poll(GATEWAY_SECONDS, self._is_gateway_running, self._poll_gateway),
+                "gateway metrics": Poll(GATEWAY_SECONDS, self._is_gateway_running, self.poll_gateway),
                 "disk counters": Poll(DISK_SECONDS, lambda: bool(self._planned_disks()), self._poll_disks),
             },
         )
@@ -198,7 +198,7 @@ class NodeSources:
         target = self._gateway_target()
         return target is not None and target.instance is not None
 
-    async def _poll_gateway(self) -> None:
+    async def poll_gateway(self) -> None:
         if (target := self._gateway_target()) is not None:
             await self._gateway_scraper.poll(target, boottime_seconds)
 

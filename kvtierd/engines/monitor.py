@@ -92,6 +92,15 @@ class EngineMonitor:
         if monotonic_seconds() < self._next_scrape_seconds or self._scraping.busy:
             return
         self._next_scrape_seconds = next_tick(monotonic_seconds(), node.settings.observe.interval)
+        self._start_scrape(units)
+
+    async def scrape_now(self, plan: NodePlan) -> None:
+        """Scrapes the engines without waiting for the interval, or joins the scrape that is under way."""
+        self._start_scrape([self._node.supervisor.running_spec(unit) for unit in plan.units if unit.plugin])
+        await self._scraping.wait()
+
+    def _start_scrape(self, units: Sequence[UnitSpec]) -> None:
+        node = self._node
         targets = {}
         for unit in units:
             view = node.view(unit.id)

@@ -5,7 +5,6 @@ Nothing here restarts a unit, and nothing here keeps or restores an API key that
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import Final
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
@@ -49,16 +48,13 @@ class ClientVerdicts:
                 continue  # the monitor has yet to see this run
             if record.blamed_nodes and source.watch.is_ready:
                 if not self._may_restore_api_key(record.failure):
-                    self.record_turned_away([unit], f"its clients get {record.failure}")
+                    self._record_failure(
+                        unit, f"its clients get {record.failure}", "its change turns the clients away"
+                    )
             elif unit_record.clients_instance != view.instance and source.watch.is_served(
                 monotonic_seconds()
             ):
                 unit_record.record_clients_served()
-
-    def record_turned_away(self, units: Collection[str], cause: str) -> None:
-        """Marks the last change of each of these engines as failed, with a warning event for each."""
-        for unit in units:
-            self._record_failure(unit, cause, "its change turns the clients away")
 
     def _record_failure(self, unit: str, cause: str, summary: str) -> None:
         record = self._record.get_or_empty(unit)

@@ -78,6 +78,12 @@ class UnitRolloutRecord(BaseModel):
         """Whether the unit is ready with a change that has failed by turning clients away."""
         return any(own.turns_clients_away and own.stage == Stage.FAILED for own in self.failed)
 
+    def failure_with_clients(self, instance: str | None) -> Attempt | None:
+        """Returns the change by which this run turns clients away, or ``None``."""
+        # A new run's revision is read a moment after it serves, and only then is the last run's failure taken back.
+        failures = reversed(self.failed) if instance == self.good_instance else ()
+        return next((own for own in failures if own.turns_clients_away and own.stage == Stage.FAILED), None)
+
     def revision_under_name(self, unit: str) -> Revision | None:
         """Returns the good revision, or that of the last start if the unit has not served since it got this name."""
         is_inherited = self.good is not None and self.good.spec.id != unit

@@ -103,6 +103,11 @@ class SettingsRecorder:
         in_force = contents_by_path(main_file, self._node.settings_copies)
         return [path for path in in_force | good if in_force.get(path) != good.get(path)]
 
+    def refreshed_history(self) -> SettingsHistory:
+        """Returns the history with all that has happened since the last round, which the next one saves."""
+        self._refresh_history()
+        return self.history
+
     async def update(
         self, change: Callable[[SettingsHistory], SettingsHistory] = lambda history: history
     ) -> None:

@@ -89,6 +89,7 @@ class TrafficMonitor:
         self._retired = dict(stored.retired)
         self._is_restored = False
         self._next_update_seconds = 0.0
+        self._last_plan: NodePlan | None = None
         self._next_save_seconds = 0.0
         self._reported: set[str] = set()
 
@@ -103,6 +104,7 @@ class TrafficMonitor:
         if now < self._next_update_seconds:
             return
         self._next_update_seconds = now + UPDATE_SECONDS
+        self._last_plan = plan
         if not self._is_restored:
             self._restore_watches(now)
         self._expire_retired_names(plan)
@@ -114,6 +116,12 @@ class TrafficMonitor:
         if now >= self._next_save_seconds and (stored := self._state_to_save()) != self._saved:
             self._next_save_seconds = now + SAVE_SECONDS
             self.job.start(self._save, stored)
+
+    def update_now(self, plan: NodePlan) -> None:
+        """Runs a round without delay if the plan has changed since the last one."""
+        if plan is not self._last_plan:
+            self._next_update_seconds = 0.0
+            self.run_round(plan)
 
     async def close(self) -> None:
         """Ends the background save, and saves any state that has changed since."""
@@ -160,7 +168,7 @@ class TrafficMonitor:
             if plan.gateway is None:  # a gateway sees what becomes of the clients
                 self._record_lost_address(removed.watch.record, url, removed.role)
         for url, spec in specs.items():
-            model = _served_name(spec)
+            model = served_name(spec)
             source = self._engines.get(url)
             is_retired = source is not None and source.watch.record.model in self._retired.keys() - {model}
             if source is None or is_retired:
@@ -343,6 +351,15 @@ class TrafficMonitor:
         """Returns each outage whose clients still fail."""
         return [problem_of(outage) for outage in self.outages() if outage.is_current]
 
+    def is_outage_suspected(self, models: Collection[str] | None) -> bool:
+        """Returns whether one of these models (``None``: any) may have an outage at this node's gateway or engines."""
+        watches = [source.watch for source in self._engines.values()]
+        watches += self._gateway_source.watches.values() if self._gateway_source else ()
+        now = monotonic_seconds()
+        return any(
+            watch.is_suspect(now) for watch in watches if models is None or watch.record.model in models
+        )
+
     def engine_of(self, unit: str) -> EngineTraffic | None:
         return next((source for source in self._engines.values() if source.unit == unit), None)
 
@@ -360,7 +377,7 @@ class TrafficMonitor:
             name = source.model
             if name not in in_use or not source.watch.is_ready:
                 continue
-            staying = [u for u in plan.units if name == _served_name(u) or name in served_names.get(u.id, ())]
+            staying = [u for u in plan.units if name == served_name(u) or name in served_names.get(u.id, ())]
             roles = {_role(unit) for unit in staying if unit.kind == "engine"}
             if not can_replace(roles | self._roles_elsewhere(name), source.role):
                 lost.add(name)
@@ -397,7 +414,7 @@ def _scheme_and_port(url: str) -> tuple[str, str]:
     return url.partition(":")[0], url.rpartition(":")[2]
 
 
-def _served_name(spec: UnitSpec) -> str:
+def served_name(spec: UnitSpec) -> str:
     """Returns the unit's served name, or else the unit's own name."""
     return spec.served_name or spec.name
 

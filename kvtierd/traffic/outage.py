@@ -183,6 +183,13 @@ class OutageWatch:
         )
         return recent[SERVED] > 0 and not is_failing
 
+    def is_suspect(self, now_seconds: float) -> bool:
+        """Returns whether most requests have failed since a change, and it is too early to call that an outage."""
+        responses = self.responses_since_change(now_seconds)
+        is_undecided = self.is_ready and bool(self.record.changed_nodes) and not self.record.blamed_nodes
+        is_young = now_seconds - max(self.ready_seconds, self._changed_seconds) < WINDOW_SECONDS
+        return is_undecided and is_young and count_in_classes(responses, FAILURES) > responses[SERVED]
+
     def has_failing_clients(self, now_seconds: float) -> bool:
         """Returns whether there is an outage in which requests have failed within the last minute.
 

@@ -280,8 +280,8 @@ def _wait_for_start(name: str, settings: Path | None, socket: Path | None, limit
 
     Returns without an error in any other state, for an unknown engine, and at the timeout.
     """
-    from kvtierd.cli.rollout.readiness import is_start_pending
     from kvtierd.engines.verify.engine_under_test import find_engine
+    from kvtierd.rollout.verdict.readiness import is_start_pending
 
     deadline = Deadline(limit, time.monotonic())
     shown_reason = ""

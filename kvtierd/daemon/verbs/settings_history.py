@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import SettingsError
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.state import Node
-from kvtierd.rollout.client_verdicts import ClientVerdicts
 from kvtierd.rollout.settings_recorder import SettingsRecorder
 
 
 class SettingsHistoryVerbs:
     """The RPCs about the settings that proved good."""
 
-    def __init__(
-        self, node: Node, recorder: SettingsRecorder, applier: SettingsApplier, verdicts: ClientVerdicts
-    ) -> None:
-        self._verdicts = verdicts
+    def __init__(self, node: Node, recorder: SettingsRecorder, applier: SettingsApplier) -> None:
         self._node = node
         self._recorder = recorder
         self._applier = applier
@@ -31,20 +25,6 @@ class SettingsHistoryVerbs:
         await self._recorder.update(
             lambda history: history.with_returned_to(returning_to or history.returned_to)
         )
-        return self._make_reply()
-
-    @verb("ReportVerdict")
-    @shielded
-    async def report_verdict(
-        self, change: int, *, bad: bool, refusing_engines: Sequence[str] = ()
-    ) -> pb.HistoryReply:
-        """Saves a verdict on the latest change of settings. A verdict on an earlier change is ignored.
-
-        A bad verdict also fails the refusing engines' changes, which halts those changes for other units.
-        """
-        if bad and change == self._recorder.history.change:
-            self._verdicts.record_turned_away(refusing_engines, "nearly all of its clients were turned away")
-        await self._recorder.update(lambda history: history.with_verdict(change, is_bad=bad))
         return self._make_reply()
 
     @verb("PreviewRollback")

@@ -17,8 +17,6 @@ from kvtierd.base.files import DirectoryLock
 from kvtierd.cli import main
 from kvtierd.cli.rollback import leftovers
 from kvtierd.cli.rollback.steps import Rollback
-from kvtierd.cli.rollout.verdict import RolloutVerdict
-from kvtierd.cli.rollout.watch import RolloutWatch
 from kvtierd.control.handlers import handlers_of
 from kvtierd.control.server import ControlServer
 from kvtierd.control.v1 import control_pb2 as pb
@@ -37,6 +35,8 @@ from kvtierd.rollout.good_settings import (
 from kvtierd.rollout.records import RolloutRecord
 from kvtierd.rollout.revision import Contents, Revision
 from kvtierd.rollout.settings_recorder import SettingsRecorder
+from kvtierd.rollout.verdict.checks import RolloutVerdict
+from kvtierd.rollout.verdict.judge import RolloutWatch
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy
 from tests.support.mocks import mock_of

@@ -7,11 +7,11 @@ from unittest import mock
 import pytest
 
 from kvtierd.cli import main
-from kvtierd.cli.rollout.verdict import Thresholds
-from kvtierd.cli.rollout.watch import RolloutWatch
 from kvtierd.control.client import ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.model import NodePlan
+from kvtierd.rollout.verdict.checks import Thresholds
+from kvtierd.rollout.verdict.judge import RolloutWatch
 from tests.support.mocks import mock_of
 from tests.support.waiting import LONGEST_SECONDS
 
@@ -46,7 +46,7 @@ def watch(monkeypatch):
         clock.sleep.side_effect = lambda seconds: clock.monotonic.configure_mock(
             return_value=clock.monotonic() + seconds
         )
-        monkeypatch.setattr("kvtierd.cli.rollout.watch.time", clock)
+        monkeypatch.setattr("kvtierd.rollout.verdict.judge.time", clock)
         client = mock_of(ControlClient)
         client.status.side_effect = itertools.chain([before], statuses, itertools.repeat(statuses[-1]))
         client.reload.return_value = pb.ReloadReply(**change or {"stale_units": [A]})

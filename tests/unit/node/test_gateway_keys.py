@@ -6,7 +6,6 @@ from unittest import mock
 
 import pytest
 
-from kvtierd.cli.rollout.readiness import check_units
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.doctor.gateway_precheck import replaced_file_refusals
 from kvtierd.errors import PlanError
@@ -15,6 +14,7 @@ from kvtierd.node import gateway_keys
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.gateway_keys import GatewayKeys
 from kvtierd.node.preview.gateway_access import access_from, describe_client_changes, replaced_files
+from kvtierd.rollout.verdict.readiness import check_units
 from kvtierd.settings import GatewaySettings
 from kvtierd.settings.difference import SettingDifference, replaced_gateway_keys
 from kvtierd.workload.demo import free_ports

@@ -5,7 +5,7 @@ import statistics
 
 import pytest
 
-from kvtierd.cli.rollout.traffic_checks import fisher_p_value, lowest_rank_sum_p_value, rank_sum_p_value
+from kvtierd.rollout.verdict.traffic_checks import fisher_p_value, lowest_rank_sum_p_value, rank_sum_p_value
 
 
 @pytest.mark.parametrize("counts", [(0, 6, 4, 7), (2, 5, 5, 6), (3, 4, 1, 8), (0, 0, 3, 5), (4, 6, 3, 3)])

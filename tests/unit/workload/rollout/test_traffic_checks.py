@@ -8,9 +8,9 @@ import pytest
 
 from bench import simulated_traffic
 from bench.simulated_traffic import DEFAULT_LIMITS, Traffic, simulate_changes
-from kvtierd.cli.rollout.traffic_checks import find_rejection_status, judge_failures, judge_traffic
-from kvtierd.cli.rollout.verdict import Thresholds, verdict_of
-from kvtierd.cli.rollout.window_traffic import WindowTraffic, sum_traffic
+from kvtierd.rollout.verdict.checks import Thresholds, verdict_of
+from kvtierd.rollout.verdict.traffic_checks import find_rejection_status, judge_failures, judge_traffic
+from kvtierd.rollout.verdict.window_traffic import WindowTraffic, sum_traffic
 from kvtierd.traffic.counts import Responses
 
 LIMITS = Thresholds(1800, 60, 120, 30, 0.01, 1.5, 0.1)  # the third window is the first after the warm-up

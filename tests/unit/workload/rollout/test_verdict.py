@@ -7,14 +7,14 @@ from unittest import mock
 import pytest
 
 from kvtierd.cli import main
-from kvtierd.cli.rollout.readiness import check_crashed_units, check_routing, check_units
-from kvtierd.cli.rollout.verdict import Thresholds
-from kvtierd.cli.rollout.watch import RolloutWatch
 from kvtierd.control.client import ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.gateway import GatewayPlan, Worker
 from kvtierd.plan.model import NodePlan
 from kvtierd.plugins import load_plugins
+from kvtierd.rollout.verdict.checks import Thresholds
+from kvtierd.rollout.verdict.judge import RolloutWatch
+from kvtierd.rollout.verdict.readiness import check_crashed_units, check_routing, check_units
 from tests.support.mocks import mock_of
 
 LIMITS = Thresholds(1800, 60, 120, 30, 0.01, 1.5, 0.1)
@@ -112,8 +112,8 @@ def test_a_unit_that_had_failed_before():
     [(["g"], "out", "bad"), (["g"], "joining", "ready"), ([], "out", "ready")],
 )
 def test_only_a_removed_gateway_that_nobody_replaces_ends_the_wait(monkeypatch, removed, state, expected):
-    monkeypatch.setattr("kvtierd.cli.rollout.watch.DEAD_END_SECONDS", 0)
-    monkeypatch.setattr("kvtierd.cli.rollout.watch.POLL_SECONDS", 0)
+    monkeypatch.setattr("kvtierd.rollout.verdict.judge.DEAD_END_SECONDS", 0)
+    monkeypatch.setattr("kvtierd.rollout.verdict.judge.POLL_SECONDS", 0)
     before, waiting, routed = status(), status(), status()
     before.units.add(id="g", kind="gateway", state="ready")
     waiting.gateway.workers.add(node="a", unit="e", state=state, reason="no gateway runs on b")
@@ -184,8 +184,8 @@ META = {"id": "m", "kind": "meta", "state": "stopped"}
     ],
 )
 def test_the_wait_ends_when_only_an_operator_could_help(monkeypatch, unit, others, pending, words):
-    monkeypatch.setattr("kvtierd.cli.rollout.watch.DEAD_END_SECONDS", 0)
-    monkeypatch.setattr("kvtierd.cli.rollout.watch.POLL_SECONDS", 0)
+    monkeypatch.setattr("kvtierd.rollout.verdict.judge.DEAD_END_SECONDS", 0)
+    monkeypatch.setattr("kvtierd.rollout.verdict.judge.POLL_SECONDS", 0)
     waiting = status(suspended=False, **unit)
     waiting.MergeFrom(pb.StatusReply(units=others, pending_restarts=pending))
     client = mock_of(ControlClient)
@@ -213,7 +213,7 @@ def test_only_the_operators_timeout_ends_the_wait_for_a_start(
 ):
     clock = mock.Mock(spec=["monotonic", "sleep"])
     clock.monotonic.side_effect = itertools.count(step=10)
-    monkeypatch.setattr("kvtierd.cli.rollout.watch.time", clock)
+    monkeypatch.setattr("kvtierd.rollout.verdict.judge.time", clock)
     waiting = status(state=state, pid={"ready": 1, "starting": 2}.get(state))
     waiting.MergeFrom(pb.StatusReply(pending_restarts=["e"], awaits_turn=awaits_turn))
     client = mock_of(ControlClient)

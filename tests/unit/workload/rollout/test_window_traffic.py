@@ -4,15 +4,15 @@ import math
 
 import pytest
 
-from kvtierd.cli.rollout.window_traffic import (
+from kvtierd.plan.engine import EngineObservation
+from kvtierd.plan.gateway import GatewayObservation
+from kvtierd.rollout.verdict.window_traffic import (
     WindowTraffic,
     engine_traffic,
     gateway_traffic,
     sum_traffic,
     traffic_between,
 )
-from kvtierd.plan.engine import EngineObservation
-from kvtierd.plan.gateway import GatewayObservation
 
 
 def scrape(requests, tokens, **more):

@@ -5,14 +5,23 @@ from __future__ import annotations
 import dataclasses
 import itertools
 from collections.abc import Collection, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvtierd.engines.hangs.probe_filter import MAX_PROBE_TOKENS
 from kvtierd.observe.snapshot import sum_known
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation
+from kvtierd.traffic.counts import NO_MODEL, SERVER_FAILURES, count_in_classes, responses_by_model
 
 PROBE_SECONDS: Final = 10.0  # short prompts that are this rare count as idle probes
+
+
+class Scrape(NamedTuple):
+    """The metrics of the engines and the gateway that have answered, and by unit why an engine has not."""
+
+    engines: Mapping[str, EngineObservation]
+    gateway: GatewayObservation | None = None
+    problems: Mapping[str, str] = {}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -104,6 +113,15 @@ def gateway_traffic(first: GatewayObservation, last: GatewayObservation) -> Wind
     new = sum_known((last.failed, last.rejected))
     failed = None if new is None else min(requests, max(0, new - (old or 0)))
     return WindowTraffic(requests - (failed or 0), failed)
+
+
+def gateway_traffic_by_model(first: GatewayObservation, last: GatewayObservation) -> dict[str, WindowTraffic]:
+    """Returns ``gateway_traffic`` for each model that the gateway counts, and the total under ``NO_MODEL``."""
+    by_model = {}
+    for model, responses in responses_by_model(first, last, last.model_responses or ()).items():
+        failed = count_in_classes(responses, SERVER_FAILURES)
+        by_model[model] = WindowTraffic(responses.total() - failed, failed)
+    return by_model | {NO_MODEL: gateway_traffic(first, last)}
 
 
 def sum_traffic(parts: Sequence[WindowTraffic]) -> WindowTraffic:

@@ -6,65 +6,66 @@ import shlex
 from collections.abc import Collection
 
 from kvtierd.base.wording import join_names, state_sentence
-from kvtierd.cli.rollout.verdict import CLIENTS_CHECK, RolloutCheck, RolloutResult
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.rollout.verdict.change_state import ChangeState
+from kvtierd.rollout.verdict.checks import CLIENTS_CHECK, RolloutCheck, RolloutResult
 from kvtierd.settings.difference import could_restore_api_key
 
 
-def changed_units(change: pb.ReloadReply) -> set[str]:
-    """Returns the ids of the units that the change adds or alters; not of the units that the change removes."""
-    return {*change.new_units, *change.stale_units, *change.changed_down_units}
-
-
-def watched_units(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> list[pb.Unit]:
-    """Returns the units that must become ready.
-
-    Leaves out stopped units, and units that were already unhealthy before a change of other units.
-    """
-    changed = changed_units(change)
-    is_about_others = bool(changed or change.removed_units)
-    unhealthy = {u.id for u in before.units if u.state != "ready"} - changed if is_about_others else set()
-    return [u for u in now.units if u.state != "stopped" and u.id not in unhealthy]
-
-
-def check_units(
-    before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply, planned: Collection[str] = ()
-) -> RolloutCheck:
+def check_units(state: ChangeState) -> RolloutCheck:
     """Returns a check that passes once the watched units are ready with the new settings.
 
-    The check fails at a unit's first failed start, if a unit keeps the old settings, or if its hits are wrong. Until
-    then it is unknown.
-
-    ``now`` may still show the old plan, or none. ``planned`` are the new plan's unit ids: ``change`` does not name units
-    that the daemon's own first plan, or another reload, added just before.
+    The restart queue decides when a restart is over, and the supervisor whether a start has failed. The check fails at
+    a unit's first failed start, if a unit keeps the old settings, or if its hits are wrong. Until then it is unknown.
     """
-    changed = changed_units(change)
-    earlier = {u.id: u for u in before.units}
-    waiting = [f"{name} has not started" for name in sorted({*changed, *planned} - {u.id for u in now.units})]
-    units = watched_units(before, change, now)
-    for unit in units:
-        old = earlier.get(unit.id, pb.Unit())
-        gets_new_try = unit.id in changed or unit.id in now.pending_restarts
+    now = state.now.status
+    unlisted = {*state.changed, *state.now.planned} - {unit.id for unit in now.units}
+    waiting = [f"{name} has not started" for name in sorted(unlisted)]
+    for unit in state.watched:
+        old = state.earlier(unit)
+        is_restart_pending = unit.id in now.pending_restarts
+        gets_new_try = unit.id in state.changed or is_restart_pending
         has_given_up = unit.state == "failed" and (not gets_new_try or unit.since != old.since)
         if has_given_up or _has_new_failed_start(old, unit):
             error = unit.reason if has_given_up else unit.failed_starts.error or unit.reason
             return RolloutCheck("units", RolloutResult.FAIL, f"{unit.id} does not start: {error}")
-        if _has_failed_in_place(unit, now):
+        if unit.old_process_serves and not is_restart_pending:
             return RolloutCheck(
                 "units", RolloutResult.FAIL, f"{unit.id} keeps its old settings: {unit.reason}"
             )
-        is_restart_pending = unit.id in now.pending_restarts
         if unit.hit_proof.verdict == "wrong" and unit.hit_proof.at != old.hit_proof.at:
             return RolloutCheck("hits", RolloutResult.FAIL, f"{unit.id}: {unit.hit_proof.detail}")
-        if unit.state == "ready" and unit.id in change.removed_units and not is_restart_pending:
+        if unit.state == "ready" and unit.id in state.change.removed_units and not is_restart_pending:
             waiting.append(f"{unit.id} has not stopped")
-        elif unit.state != "ready" or is_restart_pending or _needs_restart(unit, old, change):
+        elif unit.state != "ready" or is_restart_pending or unit.stale:
             waiting.append(describe_wait(now, unit))
         elif unit.hit_proof.verdict == "running":
             waiting.append(f"the hits of {unit.id} are being proved")
     if waiting:
         return RolloutCheck("units", RolloutResult.UNKNOWN, "; ".join(waiting))
-    return RolloutCheck("units", RolloutResult.PASS, f"{len(units)} ready")
+    return RolloutCheck("units", RolloutResult.PASS, f"{len(state.watched)} ready")
+
+
+def check_stopped_units(state: ChangeState) -> RolloutCheck | None:
+    """Returns an unknown check if a changed unit is stopped, and not just on standby; else ``None``."""
+    untried = state.now.unproved if state.is_empty else state.changed
+    stopped = [
+        unit.id
+        for unit in state.now.status.units
+        if unit.id in untried and unit.state == "stopped" and not unit.suspended
+    ]
+    if not stopped:
+        return None
+    detail = f"not tried: {join_names(stopped)} {'is' if len(stopped) == 1 else 'are'} stopped"
+    return RolloutCheck("units", RolloutResult.UNKNOWN, detail)
+
+
+def without_false_blame(state: ChangeState, check: RolloutCheck) -> RolloutCheck:
+    """Returns a failed check of the units as unknown if no unit has a change that could be the cause."""
+    is_change_involved = bool(state.touched) or any(unit.id in state.now.unproved for unit in state.watched)
+    if check.name != "units" or check.result != RolloutResult.FAIL or is_change_involved:
+        return check
+    return RolloutCheck("units", RolloutResult.UNKNOWN, f"not by a change: {check.detail}")
 
 
 def describe_wait(status: pb.StatusReply, unit: pb.Unit) -> str:
@@ -83,47 +84,53 @@ def _has_new_failed_start(old: pb.Unit, unit: pb.Unit) -> bool:
     return bool(unit.failed_starts.error) and unit.failed_starts.count != old.failed_starts.count
 
 
-def is_change_untried(before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply) -> bool:
+def give_up(state: ChangeState, awaited: RolloutCheck, detail: str) -> RolloutCheck:
+    """Returns the final form of an undecided check: still unknown if the change was not tried, else failed."""
+    is_untried = _is_change_untried(state) if awaited.name == "units" else _was_routing_broken(state)
+    if is_untried:
+        return RolloutCheck(awaited.name, RolloutResult.UNKNOWN, f"not tried: {detail}")
+    return RolloutCheck(awaited.name, RolloutResult.FAIL, detail)
+
+
+def _is_change_untried(state: ChangeState) -> bool:
     """Returns whether each unit that is still awaited is as it was before, so that nothing speaks against the change.
 
     Such a unit runs its old process or settings, or was down before and has not been started.
     """
-    earlier = {u.id: u for u in before.units}
-    for unit in watched_units(before, change, now):
-        old = earlier.get(unit.id, pb.Unit())
-        is_old = bool(unit.pid) and (_needs_restart(unit, old, change) or unit.id in change.removed_units)
+    now = state.now.status
+    waiting = {restart.unit for restart in now.waiting_restarts}
+    for unit in state.watched:
+        is_old = bool(unit.pid) and (
+            unit.stale or unit.id in waiting or unit.id in state.change.removed_units
+        )
+        was_down = not state.earlier(unit).pid
         # A blocked start has met its error, such as a taken port.
-        has_not_begun = not old.pid and unit.state in {"planned", "backoff", "failed"} and not unit.blocked
+        has_not_begun = was_down and unit.state in {"planned", "backoff", "failed"} and not unit.blocked
         is_done = unit.state == "ready" and unit.id not in now.pending_restarts
         if not (is_done or is_old or has_not_begun):
             return False
     return True
 
 
-def _needs_restart(unit: pb.Unit, old: pb.Unit, change: pb.ReloadReply) -> bool:
-    """Returns whether the unit is stale or, unless a gateway, still has the process that the change replaces."""
-    # A gateway is replaced in place and keeps its pid.
-    is_old_process = unit.id in change.stale_units and unit.pid == old.pid and unit.kind != "gateway"
-    return unit.stale or is_old_process
+def _was_routing_broken(state: ChangeState) -> bool:
+    """Returns whether no gateway has routed to any engine that was ready here, and the change leaves that as it is."""
+    before = state.before.status
+    has_ready_engine = any(unit.kind == "engine" and unit.state == "ready" for unit in before.units)
+    is_routed = any(
+        worker.state == "in" for worker in (*before.gateway.workers, *state.now.status.gateway.workers)
+    )
+    return has_ready_engine and not is_routed and "gateway" not in state.touched_kinds
 
 
-def _has_failed_in_place(unit: pb.Unit, now: pb.StatusReply) -> bool:
-    """Returns whether a gateway's restart has ended while the old server goes on. Nothing retries that restart."""
-    is_outdated = unit.stale or unit.old_process_serves  # a replaced key does not make it stale
-    is_old_server = unit.kind == "gateway" and unit.state == "degraded" and is_outdated
-    return is_old_server and unit.id not in now.pending_restarts
-
-
-def check_halted_restarts(
-    before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply
-) -> RolloutCheck | None:
+def check_halted_restarts(state: ChangeState) -> RolloutCheck | None:
     """Returns an unknown check if another engine's failed change halts a restart, so that waiting would not help.
 
     Returns ``None`` otherwise, and while another unit has a try under way or ahead: if that serves, the halt ends, and
     if it fails, the verdict is "bad". A halt is lifted a moment after the try, so see that this result lasts.
     """
+    now = state.now.status
     reasons = {restart.unit: restart.why for restart in now.halted_restarts}
-    watched = watched_units(before, change, now)
+    watched = state.watched
     watched_ids = {unit.id for unit in watched}
     for unit in now.units:
         is_awaited = unit.id in watched_ids
@@ -142,8 +149,13 @@ def is_start_pending(now: pb.StatusReply) -> bool:
     return now.awaits_turn or is_starting
 
 
-def check_routing(engines: set[str], now: pb.StatusReply) -> RolloutCheck:
-    """Returns a check that passes if the gateway routes to all these local engines, and is unknown otherwise."""
+def check_routing(state: ChangeState) -> RolloutCheck | None:
+    """Returns a check that passes if the gateway routes to the affected engines; ``None`` if none is behind one."""
+    now = state.now.status
+    affected = {unit for units in state.find_compared_engines().values() for unit in units}
+    engines = {unit for unit in affected if state.now.engines[unit].has_gateway}
+    if not engines:
+        return None
     workers = {w.unit: w for w in now.gateway.workers if w.node == now.node}
     missing = []
     for name in sorted(engines):
@@ -155,26 +167,24 @@ def check_routing(engines: set[str], now: pb.StatusReply) -> RolloutCheck:
     return RolloutCheck("gateway", RolloutResult.PASS, f"routes to {', '.join(sorted(engines))}")
 
 
-def find_dead_end(
-    before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply, waits_for: RolloutCheck
-) -> str | None:
+def find_dead_end(state: ChangeState, waits_for: RolloutCheck) -> str | None:
     """Returns why the check ``waits_for`` cannot pass without an operator, or ``None``.
 
     A status can look like this for a moment, as when a gateway moves or a daemon starts, so see that it lasts.
     """
+    now = state.now.status
     if waits_for.name == "gateway":
-        if not _has_lost_gateway(before, change, now):
+        if not _has_lost_gateway(state.before.status, state.change, now):
             return None
         return f"this node's gateway was removed, and no other has taken over: {waits_for.detail}"
-    earlier = {u.id: u for u in before.units}
     lacking = [u for u in now.units if u.kind in {"endpoint", "meta"} and _is_down_and_not_suspended(u)]
     is_quiet = not now.pending_restarts and all(u.state in {"ready", "stopped", "failed"} for u in now.units)
-    for unit in watched_units(before, change, now):
+    for unit in state.watched:
         if unit.blocked:
             return f"{unit.id} cannot start: {unit.reason}"
         if lacking and unit.kind == "pool" and unit.state == "planned":
             return f"{unit.id} cannot start: {state_sentence(lacking[0].id, lacking[0].state)}"
-        is_left = unit.state == "ready" and _needs_restart(unit, earlier.get(unit.id, pb.Unit()), change)
+        is_left = unit.state == "ready" and unit.stale
         if is_left and is_quiet and not now.planning:
             return f"{unit.id} was not restarted, and no restart is pending; kvtierctl why {unit.id} says why"
     return None
@@ -205,18 +215,43 @@ def check_lost_names(change: pb.ReloadReply, retired_names: Collection[str]) -> 
     return RolloutCheck(CLIENTS_CHECK, RolloutResult.FAIL, detail)
 
 
-def check_new_outage(
-    before: pb.StatusReply, change: pb.ReloadReply, now: pb.StatusReply
-) -> RolloutCheck | None:
-    """Returns a failed check for an outage that has begun with this node's change; else ``None``.
+def check_new_outage(state: ChangeState) -> RolloutCheck | None:
+    """Returns a failed check for an outage of an affected model that has begun with the change; else ``None``.
 
     An outage does not count if taking the change back could restore an API key.
     """
-    earlier = {outage.model for outage in before.outages}
-    for outage in now.outages:
-        is_own = now.node in outage.changed_nodes and outage.model not in earlier
-        if is_own and not could_restore_api_key(change.changed_settings, outage.status):
-            return RolloutCheck(CLIENTS_CHECK, RolloutResult.FAIL, outage.text)
+    for outage in _new_outages(state):
+        if not could_restore_api_key(state.change.changed_settings, outage.status):
+            return RolloutCheck(CLIENTS_CHECK, RolloutResult.FAIL, outage.text, model=outage.model)
+    return None
+
+
+def describe_key_outages(state: ChangeState) -> list[str]:
+    """Returns the texts of the outages that ``check_new_outage`` leaves to the operator."""
+    settings = state.change.changed_settings
+    return [outage.text for outage in _new_outages(state) if could_restore_api_key(settings, outage.status)]
+
+
+def _new_outages(state: ChangeState) -> list[pb.Outage]:
+    now = state.now.status
+    earlier = {outage.model for outage in state.before.status.outages}
+    own = [
+        outage for outage in now.outages if now.node in outage.changed_nodes and outage.model not in earlier
+    ]
+    return [outage for outage in own if state.touches_all_models or outage.model in state.models]
+
+
+def check_turned_away(state: ChangeState) -> RolloutCheck | None:
+    """Returns a failed check if an engine's change is halted because it turns the clients away; else ``None``.
+
+    After an empty change, an earlier halt counts too.
+    """
+    for unit, failure in sorted(state.now.turning_clients_away.items()):
+        is_new = unit in state.changed and failure != state.before.turning_clients_away.get(unit)
+        if is_new or state.is_empty:
+            return RolloutCheck(
+                CLIENTS_CHECK, RolloutResult.FAIL, f"{unit} fails with its change: {failure.cause}"
+            )
     return None
 
 

@@ -13,22 +13,20 @@ import collections
 import dataclasses
 import math
 from collections.abc import Callable, Sequence
-from statistics import fmean
 from typing import Final
 
-from kvtierd.cli.rollout.verdict import RolloutCheck, RolloutResult, Thresholds
-from kvtierd.cli.rollout.window_traffic import WindowTraffic, sum_traffic
 from kvtierd.observe.quantiles import quantile
-from kvtierd.traffic.counts import FAILURES, REFUSALS, SERVED, SERVER_FAILURES, Responses, count_in_classes
-from kvtierd.traffic.outage import Rates, find_failure
+from kvtierd.rollout.verdict.checks import RolloutCheck, RolloutResult, Thresholds
+from kvtierd.rollout.verdict.window_traffic import WindowTraffic, sum_traffic
+from kvtierd.traffic.outage import MIN_FAILURES
 
 # For each of the five checks that compare figures, so that together they fail at most 1 harmless change in 100.
+# Checks of the same figure for several models, which are called peers, share it.
 MAX_P_VALUE: Final = 0.002
 SUSPICIOUS_P_VALUE: Final = 0.1  # up to this, a figure beyond its limit is worth another window
 BATCHES_PER_WINDOW: Final = 12
 # A window with too few requests is joined with its neighbour, since the count of a single one is partly chance.
 MAX_JOINED_WINDOWS: Final = 2
-MIN_FAILURES: Final = 3  # to conclude that a unit serves nobody
 MIN_P95_REQUESTS: Final = 200  # ten above the quantile
 # A rise of the TTFT up to this always passes, whatever its ratio.
 TTFT_NOISE_SECONDS: Final = 0.02
@@ -39,26 +37,14 @@ _Cost = Callable[[WindowTraffic], float | None]
 """Returns a figure of some traffic that is higher when the traffic is served worse."""
 
 
-def needs_longer_baseline(parts: Sequence[WindowTraffic], window_count: int, limits: Thresholds) -> bool:
-    """Returns whether to measure another window before the change, given each engine's and the gateway's traffic."""
-    has_too_few = any(0 < part.served < limits.min_requests for part in parts)
-    return has_too_few and window_count < MAX_JOINED_WINDOWS
-
-
-def find_rejection_status(before: Responses, after: Responses, seconds: float) -> str:
-    """Returns the commonest status if clients were served before a change and nearly all fail since; else ""."""
-    if before[SERVED] < MIN_FAILURES:
-        return ""
-    usual = Rates(served=before[SERVED] / seconds, refused=count_in_classes(before, REFUSALS) / seconds)
-    # While one long prompt holds all others up, the usual failures are the only responses. So there must be more, by
-    # three standard deviations of the difference of two counts. ``find_failure`` itself allows for the usual refusals.
-    chance_failures = math.ceil(3 * math.sqrt(2 * count_in_classes(before, FAILURES)))
-    min_failures = count_in_classes(before, SERVER_FAILURES) + chance_failures + MIN_FAILURES
-    return find_failure(after, seconds, usual, is_after_change=True, min_failures=min_failures)
-
-
 def judge_failures(
-    name: str, before: WindowTraffic, after: WindowTraffic, window_count: int, limits: Thresholds
+    name: str,
+    before: WindowTraffic,
+    after: WindowTraffic,
+    window_count: int,
+    limits: Thresholds,
+    *,
+    peers: int = 1,
 ) -> tuple[RolloutCheck, bool]:
     """Returns the check of the failure rate, and whether it is final. ``after`` is the sum of all windows so far.
 
@@ -78,7 +64,7 @@ def judge_failures(
         return check if after.served else _amend(check, RolloutResult.UNKNOWN, "no request was served"), True
     p_value = fisher_p_value(failed_before, before.requests, failed_after, after.requests)
     max_windows = _count_warmup_windows(limits) + MAX_JOINED_WINDOWS
-    is_significant = p_value <= MAX_P_VALUE / max_windows  # each window is another chance to be wrong
+    is_significant = p_value <= MAX_P_VALUE / peers / max_windows  # each window is another chance to be wrong
     serves_nobody = not after.served and not failed_before and failed_after >= MIN_FAILURES
     if is_significant or serves_nobody:
         return dataclasses.replace(check, result=RolloutResult.FAIL), True
@@ -94,7 +80,12 @@ def judge_failures(
 
 
 def judge_traffic(
-    before: WindowTraffic, windows: Sequence[WindowTraffic], limits: Thresholds, *, blocks_lost: bool
+    before: WindowTraffic,
+    windows: Sequence[WindowTraffic],
+    limits: Thresholds,
+    *,
+    blocks_lost: bool,
+    peers: int = 1,
 ) -> tuple[list[RolloutCheck], bool]:
     """Returns the checks after one or more consecutive windows, and whether the checks are final.
 
@@ -104,7 +95,7 @@ def judge_traffic(
     it. With too few requests, neither is compared.
     """
     failures, are_failures_final = judge_failures(
-        "failed_requests", before, sum_traffic(windows), len(windows), limits
+        "failed_requests", before, sum_traffic(windows), len(windows), limits, peers=peers
     )
     joined = 1 if windows[-1].served >= limits.min_requests else MAX_JOINED_WINDOWS
     after = sum_traffic(windows[-joined:])
@@ -122,7 +113,12 @@ def judge_traffic(
         cold = _why_cold(before, after, windows, blocks_lost=blocks_lost)
         cache = [
             _weigh_evidence(
-                check, _batch_costs(before, cost), _batch_costs(after, cost), cold, is_warmed_up=is_warmed_up
+                check,
+                _batch_costs(before, cost),
+                _batch_costs(after, cost),
+                cold,
+                is_warmed_up=is_warmed_up,
+                max_p_value=MAX_P_VALUE / peers,
             )
             for check, cost in _check_limits(before, after, limits)
         ]
@@ -169,6 +165,7 @@ def _weigh_evidence(
     cold: str,
     *,
     is_warmed_up: bool,
+    max_p_value: float,
 ) -> RolloutCheck:
     """Returns a failed check as PASS if chance explains it, and as UNKNOWN if too few batches or cold caches do.
 
@@ -177,9 +174,9 @@ def _weigh_evidence(
     """
     if check.result != RolloutResult.FAIL:
         return check
-    if lowest_rank_sum_p_value(len(old_costs), len(new_costs)) > MAX_P_VALUE:
+    if lowest_rank_sum_p_value(len(old_costs), len(new_costs)) > max_p_value:
         return _amend(check, RolloutResult.UNKNOWN, "requests came too seldom to tell; use a longer --window")
-    if rank_sum_p_value(old_costs, new_costs) > (MAX_P_VALUE if is_warmed_up else SUSPICIOUS_P_VALUE):
+    if rank_sum_p_value(old_costs, new_costs) > (max_p_value if is_warmed_up else SUSPICIOUS_P_VALUE):
         return _amend(check, RolloutResult.PASS, "this may be chance")
     if not is_warmed_up:
         return _amend(check, RolloutResult.UNKNOWN, "caches are warming up")
@@ -210,7 +207,9 @@ def _why_cold(
 
 def _has_fewer_misses(miss_rates: Sequence[float], other_rates: Sequence[float]) -> bool:
     """Returns whether both have a mean, and the first is lower by more than ``HIT_RATE_NOISE``."""
-    return bool(miss_rates and other_rates) and fmean(other_rates) - fmean(miss_rates) > HIT_RATE_NOISE
+    if not miss_rates or not other_rates:
+        return False
+    return sum(other_rates) / len(other_rates) - sum(miss_rates) / len(miss_rates) > HIT_RATE_NOISE
 
 
 def _check_ttft(

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import math
 from collections.abc import Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
+
+if TYPE_CHECKING:
+    from kvtierd.control.v1 import control_pb2 as pb
 
 CLIENTS_CHECK: Final = "clients"  # the name of the check
 
@@ -41,10 +45,17 @@ class Thresholds:
     max_hit_rate_drop: float
     timeout_follows_starts: bool = False
 
+    def why_invalid(self) -> str | None:
+        """Returns why a change cannot be judged by these limits, or ``None``."""
+        for name, value in dataclasses.asdict(self).items():
+            if not 0 <= value < math.inf:
+                return f"{name} must be a number that is not negative"
+        return "the window must be 0, or at least 1 second" if 0 < self.window_seconds < 1 else None
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RolloutCheck:
-    """One criterion and its result. ``name`` is stable, ``detail`` is for people."""
+    """One criterion and its result. ``name`` is stable, ``detail`` is for people, and ``model`` is "" for all."""
 
     name: str
     result: RolloutResult
@@ -52,6 +63,23 @@ class RolloutCheck:
     before: float | None = None
     after: float | None = None
     limit: float | None = None
+    model: str = ""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Judgement:
+    """The verdict on a change, its checks, and what the apply has done. No verdict follows from ``warnings``."""
+
+    verdict: RolloutVerdict
+    checks: list[RolloutCheck]
+    reply: pb.ReloadReply
+    warnings: tuple[str, ...] = ()
+
+    @property
+    def why(self) -> str:
+        """The checks that make the verdict "bad" or "unproven"; "" for any other."""
+        decisive = RolloutResult.FAIL if self.verdict == RolloutVerdict.BAD else RolloutResult.UNKNOWN
+        return "; ".join(f"{check.name}: {check.detail}" for check in self.checks if check.result == decisive)
 
 
 def verdict_of(

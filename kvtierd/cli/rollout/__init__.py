@@ -1,1 +1,0 @@
-"""Decides whether a node is good after a change of its settings: ``kvtierctl apply --wait``."""
