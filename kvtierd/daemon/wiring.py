@@ -25,6 +25,7 @@ from kvtierd.daemon.export.server import MetricsServer
 from kvtierd.daemon.export.status import ClusterOverview
 from kvtierd.daemon.operations import UnitOperations
 from kvtierd.daemon.preconditions import StartPreconditions, make_start_checks
+from kvtierd.daemon.report import status_message
 from kvtierd.daemon.restarts import Restarter
 from kvtierd.daemon.sources import NodeSources
 from kvtierd.daemon.status import StatusCollector
@@ -36,6 +37,7 @@ from kvtierd.daemon.verbs.maintenance import MaintenanceVerbs
 from kvtierd.daemon.verbs.policy import PolicyVerbs
 from kvtierd.daemon.verbs.service import NodeVerbs
 from kvtierd.daemon.verbs.settings_history import SettingsHistoryVerbs
+from kvtierd.daemon.verbs.verdict import VerdictVerbs
 from kvtierd.doctor.gateway_precheck import gateway_refusals, replaced_file_refusals
 from kvtierd.engines.guards import GuardWatch
 from kvtierd.engines.identity import IdentityController
@@ -99,6 +101,8 @@ from kvtierd.rollout.settings_recorder import SettingsRecorder
 from kvtierd.rollout.stale_weights import StaleWeights
 from kvtierd.rollout.starts import RevisionSelector
 from kvtierd.rollout.unapplied_edits import UnappliedEdits
+from kvtierd.rollout.verdict.judge import ChangeJudge
+from kvtierd.rollout.verdict.sources import VerdictSources
 from kvtierd.settings import Settings
 from kvtierd.settings.runtime_dir import record_validated
 from kvtierd.traffic.monitor import TrafficMonitor
@@ -267,6 +271,17 @@ class Wiring:
             is_blocked=self.preconditions.is_blocked,
             has_new_settings=self.attempts.has_new_settings,
         )
+        self.judge = ChangeJudge(
+            VerdictSources(
+                node,
+                self.attempts,
+                engines,
+                traffic,
+                lambda: status_message(status.read()),
+                self.sources.poll_gateway,
+            ),
+            self.settings_recorder,
+        )
         cluster = ClusterVerbs(node, pool, mastership, self.switchover)
         self.maintenance = MaintenanceVerbs(node, gateway.local)
         self.logs = LogVerbs(node, cluster.events)
@@ -334,8 +349,11 @@ class Wiring:
             reload=self.reload,
             preview=self.applier.preview,
         )
-        history = SettingsHistoryVerbs(self.node, self.settings_recorder, self.applier, self.verdicts)
-        return units, cluster, policy, history, self.logs, self.maintenance
+        history = SettingsHistoryVerbs(self.node, self.settings_recorder, self.applier)
+        verdict = VerdictVerbs(
+            self.node, self.judge, self.settings_recorder, self.applier.preview, units.reload
+        )
+        return units, cluster, policy, history, verdict, self.logs, self.maintenance
 
     # -- the control socket
 

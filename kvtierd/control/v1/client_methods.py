@@ -32,8 +32,8 @@ class ClientMethods:
     def save_history(self, returning_to: int | None = None) -> pb.HistoryReply:
         return self._call("SaveHistory", pb.SaveHistoryRequest(returning_to=returning_to))
 
-    def report_verdict(self, change: int | None = None, bad: bool | None = None, refusing_engines: list[str] | None = None) -> pb.HistoryReply:
-        return self._call("ReportVerdict", pb.ReportVerdictRequest(change=change, bad=bad, refusing_engines=refusing_engines))
+    def apply_and_judge(self, limits: pb.VerdictLimits | None = None, retired_names: list[str] | None = None, is_rollback: bool | None = None, withhold_loss: bool | None = None, resumed: pb.AppliedChange | None = None) -> Iterator[pb.VerdictUpdate]:
+        return self._stream("ApplyAndJudge", pb.ApplyAndJudgeRequest(limits=limits, retired_names=retired_names, is_rollback=is_rollback, withhold_loss=withhold_loss, resumed=resumed))
 
     def preview_rollback(self, to: int | None = None) -> pb.ReloadReply:
         return self._call("PreviewRollback", pb.PreviewRollbackRequest(to=to))

@@ -839,15 +839,91 @@ class SaveHistoryRequest(_message.Message):
     returning_to: int
     def __init__(self, returning_to: _Optional[int] = ...) -> None: ...
 
-class ReportVerdictRequest(_message.Message):
-    __slots__ = ("change", "bad", "refusing_engines")
-    CHANGE_FIELD_NUMBER: _ClassVar[int]
-    BAD_FIELD_NUMBER: _ClassVar[int]
-    REFUSING_ENGINES_FIELD_NUMBER: _ClassVar[int]
-    change: int
-    bad: bool
-    refusing_engines: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, change: _Optional[int] = ..., bad: _Optional[bool] = ..., refusing_engines: _Optional[_Iterable[str]] = ...) -> None: ...
+class VerdictLimits(_message.Message):
+    __slots__ = ("timeout_seconds", "window_seconds", "warmup_seconds", "min_requests", "max_failure_increase", "max_ttft_ratio", "max_hit_rate_drop", "timeout_follows_starts")
+    TIMEOUT_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    WINDOW_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    WARMUP_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    MIN_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    MAX_FAILURE_INCREASE_FIELD_NUMBER: _ClassVar[int]
+    MAX_TTFT_RATIO_FIELD_NUMBER: _ClassVar[int]
+    MAX_HIT_RATE_DROP_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_FOLLOWS_STARTS_FIELD_NUMBER: _ClassVar[int]
+    timeout_seconds: float
+    window_seconds: float
+    warmup_seconds: float
+    min_requests: int
+    max_failure_increase: float
+    max_ttft_ratio: float
+    max_hit_rate_drop: float
+    timeout_follows_starts: bool
+    def __init__(self, timeout_seconds: _Optional[float] = ..., window_seconds: _Optional[float] = ..., warmup_seconds: _Optional[float] = ..., min_requests: _Optional[int] = ..., max_failure_increase: _Optional[float] = ..., max_ttft_ratio: _Optional[float] = ..., max_hit_rate_drop: _Optional[float] = ..., timeout_follows_starts: _Optional[bool] = ...) -> None: ...
+
+class ApplyAndJudgeRequest(_message.Message):
+    __slots__ = ("limits", "retired_names", "is_rollback", "withhold_loss", "resumed")
+    LIMITS_FIELD_NUMBER: _ClassVar[int]
+    RETIRED_NAMES_FIELD_NUMBER: _ClassVar[int]
+    IS_ROLLBACK_FIELD_NUMBER: _ClassVar[int]
+    WITHHOLD_LOSS_FIELD_NUMBER: _ClassVar[int]
+    RESUMED_FIELD_NUMBER: _ClassVar[int]
+    limits: VerdictLimits
+    retired_names: _containers.RepeatedScalarFieldContainer[str]
+    is_rollback: bool
+    withhold_loss: bool
+    resumed: AppliedChange
+    def __init__(self, limits: _Optional[_Union[VerdictLimits, _Mapping]] = ..., retired_names: _Optional[_Iterable[str]] = ..., is_rollback: _Optional[bool] = ..., withhold_loss: _Optional[bool] = ..., resumed: _Optional[_Union[AppliedChange, _Mapping]] = ...) -> None: ...
+
+class AppliedChange(_message.Message):
+    __slots__ = ("reply", "number", "earlier_id", "were_files_edited")
+    REPLY_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    EARLIER_ID_FIELD_NUMBER: _ClassVar[int]
+    WERE_FILES_EDITED_FIELD_NUMBER: _ClassVar[int]
+    reply: ReloadReply
+    number: int
+    earlier_id: int
+    were_files_edited: bool
+    def __init__(self, reply: _Optional[_Union[ReloadReply, _Mapping]] = ..., number: _Optional[int] = ..., earlier_id: _Optional[int] = ..., were_files_edited: _Optional[bool] = ...) -> None: ...
+
+class VerdictCheck(_message.Message):
+    __slots__ = ("name", "result", "detail", "before", "after", "limit", "model")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    RESULT_FIELD_NUMBER: _ClassVar[int]
+    DETAIL_FIELD_NUMBER: _ClassVar[int]
+    BEFORE_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    LIMIT_FIELD_NUMBER: _ClassVar[int]
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    result: str
+    detail: str
+    before: float
+    after: float
+    limit: float
+    model: str
+    def __init__(self, name: _Optional[str] = ..., result: _Optional[str] = ..., detail: _Optional[str] = ..., before: _Optional[float] = ..., after: _Optional[float] = ..., limit: _Optional[float] = ..., model: _Optional[str] = ...) -> None: ...
+
+class ChangeVerdict(_message.Message):
+    __slots__ = ("verdict", "checks", "warnings")
+    VERDICT_FIELD_NUMBER: _ClassVar[int]
+    CHECKS_FIELD_NUMBER: _ClassVar[int]
+    WARNINGS_FIELD_NUMBER: _ClassVar[int]
+    verdict: str
+    checks: _containers.RepeatedCompositeFieldContainer[VerdictCheck]
+    warnings: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, verdict: _Optional[str] = ..., checks: _Optional[_Iterable[_Union[VerdictCheck, _Mapping]]] = ..., warnings: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class VerdictUpdate(_message.Message):
+    __slots__ = ("progress", "applying", "applied", "verdict")
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    APPLYING_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_FIELD_NUMBER: _ClassVar[int]
+    VERDICT_FIELD_NUMBER: _ClassVar[int]
+    progress: str
+    applying: AppliedChange
+    applied: AppliedChange
+    verdict: ChangeVerdict
+    def __init__(self, progress: _Optional[str] = ..., applying: _Optional[_Union[AppliedChange, _Mapping]] = ..., applied: _Optional[_Union[AppliedChange, _Mapping]] = ..., verdict: _Optional[_Union[ChangeVerdict, _Mapping]] = ...) -> None: ...
 
 class HistoryReply(_message.Message):
     __slots__ = ("state_directory", "change")

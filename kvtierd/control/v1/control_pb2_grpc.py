@@ -59,10 +59,10 @@ class ControlStub:
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.SaveHistoryRequest.SerializeToString,
                 response_deserializer=kvtierd_dot_v1_dot_control__pb2.HistoryReply.FromString,
                 _registered_method=True)
-        self.ReportVerdict = channel.unary_unary(
-                '/kvtierd.v1.Control/ReportVerdict',
-                request_serializer=kvtierd_dot_v1_dot_control__pb2.ReportVerdictRequest.SerializeToString,
-                response_deserializer=kvtierd_dot_v1_dot_control__pb2.HistoryReply.FromString,
+        self.ApplyAndJudge = channel.unary_stream(
+                '/kvtierd.v1.Control/ApplyAndJudge',
+                request_serializer=kvtierd_dot_v1_dot_control__pb2.ApplyAndJudgeRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_control__pb2.VerdictUpdate.FromString,
                 _registered_method=True)
         self.PreviewRollback = channel.unary_unary(
                 '/kvtierd.v1.Control/PreviewRollback',
@@ -215,8 +215,9 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ReportVerdict(self, request, context):
-        """Records the verdict of `apply --wait`. Settings whose verdict is bad leave the history.
+    def ApplyAndJudge(self, request, context):
+        """Reload with restart_changed, between a measurement of the traffic and the verdict. If the caller leaves, nothing is
+        applied that has not begun, and there is no verdict. An update comes at least every five seconds.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -399,10 +400,10 @@ def add_ControlServicer_to_server(servicer, server):
                     request_deserializer=kvtierd_dot_v1_dot_control__pb2.SaveHistoryRequest.FromString,
                     response_serializer=kvtierd_dot_v1_dot_control__pb2.HistoryReply.SerializeToString,
             ),
-            'ReportVerdict': grpc.unary_unary_rpc_method_handler(
-                    servicer.ReportVerdict,
-                    request_deserializer=kvtierd_dot_v1_dot_control__pb2.ReportVerdictRequest.FromString,
-                    response_serializer=kvtierd_dot_v1_dot_control__pb2.HistoryReply.SerializeToString,
+            'ApplyAndJudge': grpc.unary_stream_rpc_method_handler(
+                    servicer.ApplyAndJudge,
+                    request_deserializer=kvtierd_dot_v1_dot_control__pb2.ApplyAndJudgeRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_control__pb2.VerdictUpdate.SerializeToString,
             ),
             'PreviewRollback': grpc.unary_unary_rpc_method_handler(
                     servicer.PreviewRollback,
@@ -661,7 +662,7 @@ class Control:
             _registered_method=True)
 
     @staticmethod
-    def ReportVerdict(request,
+    def ApplyAndJudge(request,
             target,
             options=(),
             channel_credentials=None,
@@ -671,12 +672,12 @@ class Control:
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.unary_unary(
+        return grpc.experimental.unary_stream(
             request,
             target,
-            '/kvtierd.v1.Control/ReportVerdict',
-            kvtierd_dot_v1_dot_control__pb2.ReportVerdictRequest.SerializeToString,
-            kvtierd_dot_v1_dot_control__pb2.HistoryReply.FromString,
+            '/kvtierd.v1.Control/ApplyAndJudge',
+            kvtierd_dot_v1_dot_control__pb2.ApplyAndJudgeRequest.SerializeToString,
+            kvtierd_dot_v1_dot_control__pb2.VerdictUpdate.FromString,
             options,
             channel_credentials,
             insecure,
