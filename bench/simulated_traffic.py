@@ -1,24 +1,28 @@
-"""Runs the real ``RolloutWatch`` on one simulated engine behind a gateway, on a simulated clock."""
+"""Runs the real ``ChangeJudge`` on a gateway with one simulated engine for each model, on a simulated clock."""
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import functools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple, cast
 from unittest import mock
 
 import numpy as np
-from kvtierd.cli.rollout import watch
 from numpy.typing import NDArray
 
-from kvtierd.control.client import ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation
-from kvtierd.plan.model import NodePlan
+from kvtierd.rollout.good_settings import SettingsHistory
+from kvtierd.rollout.settings_recorder import SettingsRecorder
+from kvtierd.rollout.verdict import judge
+from kvtierd.rollout.verdict.change_state import EngineRole, NodeReading
 from kvtierd.rollout.verdict.checks import RolloutCheck, Thresholds
+from kvtierd.rollout.verdict.sources import VerdictSources
+from kvtierd.rollout.verdict.window_traffic import Scrape
 
 DEFAULT_LIMITS = Thresholds(1800, 60, 300, 30, 0.01, 1.5, 0.1)
 # vLLM's bounds.
@@ -33,7 +37,6 @@ CACHED_SHARE = 0.9  # of a prompt that hits
 STEP_SECONDS = 60.0  # requests are drawn for this long at a time
 
 _Numbers = NDArray[np.float64]
-_PLAN_JSON = NodePlan(node="a", master="a", series="emulated").model_dump_json()
 
 
 def _similar_prompts(random: np.random.Generator, count: int) -> tuple[_Numbers, float]:
@@ -157,61 +160,93 @@ class _Engine:
 
 
 class _Node:
-    """Stands in for the daemon's client, for the scrapes and for the module ``time``."""
+    """Stands in for the judge's sources, its recorder and its clock. Engine and model have the same name."""
 
-    def __init__(self, before: Traffic, after: Traffic, random: np.random.Generator) -> None:
-        self._next_engine = _Engine(after, random)
-        self._engine = _Engine(before, random)
-        self._now_seconds = STEP_SECONDS  # so that the first engine has its usual queue
+    def __init__(
+        self,
+        models: Sequence[tuple[Traffic, Traffic]],
+        restarted: Collection[str],
+        random: np.random.Generator,
+    ) -> None:
+        self._next_engines = {f"m{n}": _Engine(after, random) for n, (_, after) in enumerate(models)}
+        self._engines = {f"m{n}": _Engine(before, random) for n, (before, _) in enumerate(models)}
+        kinds = dict.fromkeys(self._engines, "engine") | {"gateway": "gateway", "pool": "pool"}
+        units = [pb.Unit(id=unit, kind=kind, state="ready", pid=1) for unit, kind in kinds.items()]
+        roles = {unit: EngineRole(unit) for unit in self._engines}
+        self._reading = NodeReading(pb.StatusReply(node="a", units=units), engines=roles)
+        self._now_seconds = STEP_SECONDS  # so that the first engines have their usual queues
         self._started_seconds = 0.0
-        self._pid = 1
+        self.change = pb.ReloadReply(stale_units=[unit for unit, kind in kinds.items() if kind in restarted])
 
     @property
     def age_seconds(self) -> float:
         return self._now_seconds - self._started_seconds
 
-    def monotonic(self) -> float:
+    def monotonic_seconds(self) -> float:
         return self._now_seconds
 
-    def sleep(self, seconds: float) -> None:
+    async def sleep(self, seconds: float) -> None:
         self._now_seconds += seconds
 
-    def scrape(self, _plan: NodePlan) -> watch._Scrape:
-        engine, gateway = self._engine.observe(self.age_seconds)
-        return watch._Scrape({"engine": engine}, gateway)
+    def read(self) -> NodeReading:
+        return self._reading
 
-    def status(self) -> pb.StatusReply:
-        units = [pb.Unit(id=kind, kind=kind, state="ready", pid=self._pid) for kind in ("engine", "gateway")]
-        return pb.StatusReply(node="a", units=units)
+    async def scrape(self) -> Scrape:
+        seen = {model: engine.observe(self.age_seconds) for model, engine in self._engines.items()}
+        counts = {model: (gateway.requests or 0, gateway.failed or 0) for model, (_, gateway) in seen.items()}
+        gateway = GatewayObservation(
+            requests=sum(requests for requests, _ in counts.values()),
+            failed=sum(failed for _, failed in counts.values()),
+            model_responses={
+                model: {"200": requests - failed, "500": failed}
+                for model, (requests, failed) in counts.items()
+            },
+        )
+        return Scrape({model: engine for model, (engine, _) in seen.items()}, gateway)
 
-    def get_plan(self, **_: object) -> mock.Mock:
-        return mock.Mock(plan_json=_PLAN_JSON)
+    def is_outage_suspected(self, _models: object) -> bool:
+        return False
 
-    def preview_apply(self) -> pb.ReloadReply:
-        return pb.ReloadReply(stale_units=["engine", "gateway"])
+    def refreshed_history(self) -> SettingsHistory:
+        return SettingsHistory()
 
-    def reload(self, **_: object) -> pb.ReloadReply:
-        self._engine = self._next_engine
+    async def update(self, _change: object) -> None:
+        pass
+
+    async def apply(self) -> pb.ReloadReply:
+        self._engines = self._next_engines
         self._started_seconds = self._now_seconds
-        self._pid += 1
-        return self.preview_apply()
+        return self.change
+
+
+def simulate_models(
+    models: Sequence[tuple[Traffic, Traffic]],
+    count: int,
+    seed: int,
+    limits: Thresholds = DEFAULT_LIMITS,
+    restarted: Collection[str] = ("engine", "gateway"),
+) -> list[Outcome]:
+    """Returns the outcomes of ``count`` independent changes, which restart the units of the ``restarted`` kinds.
+
+    ``models`` has each model's traffic before and after.
+    """
+    random = np.random.default_rng(seed)
+
+    async def judge_once() -> Outcome:
+        node = _Node(models, restarted, random)
+        change_judge = judge.ChangeJudge(cast("VerdictSources", node), cast("SettingsRecorder", node))
+        with mock.patch.multiple(judge, sleep=node.sleep, monotonic_seconds=node.monotonic_seconds):
+            judgement = await change_judge.judge_change(
+                node.change, node.apply, limits, on_progress=lambda _: None
+            )
+        return Outcome(judgement.verdict, judgement.checks, node.age_seconds)
+
+    with asyncio.Runner() as runner:
+        return [runner.run(judge_once()) for _ in range(count)]
 
 
 def simulate_changes(
     before: Traffic, after: Traffic, count: int, seed: int, limits: Thresholds = DEFAULT_LIMITS
 ) -> list[Outcome]:
-    """Returns the outcomes of ``count`` independent changes, each of which restarts the engine and the gateway."""
-    random = np.random.default_rng(seed)
-    plugins = watch.load_plugins()
-    outcomes = []
-    for _ in range(count):
-        node = _Node(before, after, random)
-        with (
-            mock.patch.multiple(watch, time=node, POLL_SECONDS=STEP_SECONDS, load_plugins=lambda: plugins),
-            mock.patch.object(watch.RolloutWatch, "_scrape_metrics", node.scrape),
-        ):
-            rollout = watch.RolloutWatch(cast("ControlClient", node), limits, lambda _: None)
-            rollout.measure_baseline()
-            rollout.apply()
-            outcomes.append(Outcome(*rollout.wait_for_verdict(), node.age_seconds))
-    return outcomes
+    """Returns ``simulate_models`` for a single model."""
+    return simulate_models([(before, after)], count, seed, limits)

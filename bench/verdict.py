@@ -12,13 +12,14 @@ import zlib
 from collections.abc import Iterator, Sequence
 
 from bench.report import Row, report_and_exit
-from bench.simulated_traffic import PROMPTS, Outcome, Traffic, simulate_changes
+from bench.simulated_traffic import PROMPTS, Outcome, Traffic, simulate_changes, simulate_models
 
 REQUESTS_PER_MINUTE = (30, 100, 300, 3000)
 STEADY_FAILURE_RATES = (0.0, 0.01, 0.02, 0.05, 0.1)
 QUEUE_LOAD = 0.5
 MAX_FALSE_BAD_SHARE = 0.01
 MIN_CAUGHT_SHARE = 0.95
+MODELS = 4
 GUARDED_CHANGE = "failures from 1 % to 20 %"
 MIN_GUARDED_REQUESTS_PER_MINUTE = 100
 # What differs from the default ``Traffic``, before and after.
@@ -72,6 +73,24 @@ def change_rows(requests_per_minute: int, count: int, seed: int) -> Iterator[Row
         yield row
 
 
+def model_rows(requests_per_minute: int, count: int, seed: int) -> Iterator[Row]:
+    """Yields the rows of changes to several models at once: a harmless one, and one that slows only the smallest."""
+    noisy = Traffic(requests_per_minute, "unequal", 0.05, load=QUEUE_LOAD)
+    outcomes = simulate_models([(noisy, noisy)] * MODELS, count, seed)
+    what = f"{requests_per_minute} a minute: harmless, {MODELS} such models with a queue"
+    holds = share_of("bad", outcomes) <= MAX_FALSE_BAD_SHARE
+    yield Row(what, describe(outcomes), f"<= {MAX_FALSE_BAD_SHARE:.0%} bad", holds)
+    small = Traffic(requests_per_minute)
+    large = Traffic(25 * requests_per_minute)
+    outcomes = simulate_models(
+        [(large, large), (small, dataclasses.replace(small, ttft_factor=3))], count, seed
+    )
+    yield Row(
+        f"{requests_per_minute} a minute: TTFT tripled, beside a model with 25 times as many",
+        describe(outcomes),
+    )
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.verdict", description=__doc__)
     parser.add_argument("--seed", type=int, default=1)
@@ -84,6 +103,7 @@ def main() -> None:
     for requests_per_minute in REQUESTS_PER_MINUTE:
         rows += harmless_rows(requests_per_minute, options.harmless, options.seed)
         rows += change_rows(requests_per_minute, options.others, options.seed)
+        rows += model_rows(requests_per_minute, options.others, options.seed)
     report_and_exit(rows)
 
 

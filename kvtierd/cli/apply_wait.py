@@ -58,6 +58,7 @@ class VerdictWait:
 
     def _follow(self, client: ControlClient, say: Callable[[str], None]) -> Judgement:
         """Makes one call, which resumes the change if an earlier call has applied it."""
+        is_baseline_lost = self.applied is not None and self.limits.window_seconds > 0
         updates = client.apply_and_judge(
             limits=limits_to_wire(self.limits),
             retired_names=list(self.retired_names),
@@ -77,6 +78,8 @@ class VerdictWait:
                 say("")  # removes the progress line before other text is printed
                 self.on_applied(update.applied)
             elif update.HasField("verdict") and self.applied is not None:
+                if is_baseline_lost:
+                    warn("kvtierd has restarted, and no longer knows the traffic from before the change")
                 return judgement_from_wire(update.verdict, self.applied.reply)
         raise KvtierError("kvtierd has ended the wait without a verdict", hint="see kvtierd's log")
 

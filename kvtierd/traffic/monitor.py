@@ -118,8 +118,8 @@ class TrafficMonitor:
             self.job.start(self._save, stored)
 
     def update_now(self, plan: NodePlan) -> None:
-        """Runs a round without delay if the plan has changed since the last one."""
-        if plan is not self._last_plan:
+        """Runs a round without delay if the plan has changed since the last one. The first is left to the daemon."""
+        if self._last_plan is not None and plan is not self._last_plan:
             self._next_update_seconds = 0.0
             self.run_round(plan)
 

@@ -112,7 +112,7 @@ def test_a_typo_in_the_served_name_is_an_outage_that_the_first_advice_ends(node,
 def test_a_new_key_is_taken_back_but_a_replaced_one_is_only_a_problem(node, load):
     good = node.settings.read_text()
     node.configure({"gateway": {"api_key_file": write_key(node, "first")}})
-    assert "nearly all get 401" in kvtierctl(node, "apply", *WAIT, "--rollback", code=1)
+    assert "clients of refengine get 401" in kvtierctl(node, "apply", *WAIT, "--rollback", code=1)
     assert node.settings.read_text() == good
 
     load.headers = {"Authorization": f"Bearer {'first' * 20}"}
@@ -124,7 +124,7 @@ def test_a_new_key_is_taken_back_but_a_replaced_one_is_only_a_problem(node, load
     replaced = node.settings.read_text()
     result = node.kvtierctl("apply", *WAIT, "--rollback")
 
-    assert "give them the key, or run kvtierctl rollback" in result.stderr
+    assert "give them the key" in " ".join(result.stderr.split())
     wait_until(lambda: any(outage.status == "401" for outage in node.status().outages), 100, node.describe)
     assert node.settings.read_text() == replaced
     assert has_proved_good(node), "so that no boot returns to the old key"

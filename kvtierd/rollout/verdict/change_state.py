@@ -5,12 +5,9 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from kvtierd.control.v1 import control_pb2 as pb
-
-if TYPE_CHECKING:
-    from kvtierd.cluster.peers.facts import Attempt
 
 POOL_UNIT_KINDS: Final = frozenset({"endpoint", "meta", "pool"})
 DOWN_STATES: Final = frozenset({"backoff", "failed", "degraded"})
@@ -33,14 +30,14 @@ class NodeReading:
         planned: The ids of the units in the plan. The status shows a new unit a moment later.
         engines: By unit, as each runs or will start.
         unproved: The units that are not ready, and have never served with what they are to run.
-        turning_clients_away: By engine, the change that is halted because it turns the clients away.
+        turning_clients_away: By engine, why its change is halted although it is ready.
     """
 
     status: pb.StatusReply
     planned: Collection[str] = ()
     engines: Mapping[str, EngineRole] = dataclasses.field(default_factory=dict)
     unproved: Collection[str] = ()
-    turning_clients_away: Mapping[str, Attempt] = dataclasses.field(default_factory=dict)
+    turning_clients_away: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
 
 def changed_units(change: pb.ReloadReply) -> set[str]:

@@ -31,8 +31,9 @@ if TYPE_CHECKING:
     from kvtierd.rollout.settings_recorder import SettingsRecorder
     from kvtierd.rollout.verdict.sources import VerdictSources
 
-POLL_SECONDS = 0.5
-DEAD_END_SECONDS = 20.0  # for what ends by itself, such as the start of a gateway on another node
+POLL_SECONDS: Final = 0.5
+WATCH_SECONDS: Final = 5.0  # between the looks at the units during a window
+DEAD_END_SECONDS: Final = 20.0  # for what ends by itself, such as the start of a gateway on another node
 HALT_SECONDS: Final = 6.0  # for a halt to be lifted after a try has served; daemons ask each other every 5 s
 # The others prove nothing, so an earlier verdict stands.
 RECORDED_VERDICTS: Final = frozenset({RolloutVerdict.GOOD, RolloutVerdict.READY, RolloutVerdict.BAD})
@@ -219,8 +220,7 @@ class _ChangeWatch:
             self._on_progress(f"measuring window {comparison.window_count + 1} after the change{pending}")
             scrapes = [last]
             for deadline in _batch_deadlines(self._limits.window_seconds):
-                await sleep(max(0.0, deadline - monotonic_seconds()))
-                if failure := self._find_failure(ready):
+                if failure := await self._watch_until(deadline, ready):
                     return [failure]
                 scrapes.append(await self._sources.scrape())
             last = scrapes[-1]
@@ -235,6 +235,14 @@ class _ChangeWatch:
         while self._sources.is_outage_suspected(models) and monotonic_seconds() < deadline_seconds:
             self._on_progress("most requests fail since the change; waiting to see whether that lasts")
             await sleep(POLL_SECONDS)
+
+    async def _watch_until(self, deadline_seconds: float, ready: list[pb.Unit]) -> RolloutCheck | None:
+        """Waits for the deadline. Returns early with the check that ``_find_failure`` has found."""
+        while (left_seconds := deadline_seconds - monotonic_seconds()) > 0:
+            await sleep(min(WATCH_SECONDS, left_seconds))
+            if failure := self._find_failure(ready):
+                return failure
+        return None
 
     def _find_failure(self, ready: list[pb.Unit]) -> RolloutCheck | None:
         """Returns a failed check if one of these units has ended, or the change turns clients away."""

@@ -244,13 +244,14 @@ def _new_outages(state: ChangeState) -> list[pb.Outage]:
 def check_turned_away(state: ChangeState) -> RolloutCheck | None:
     """Returns a failed check if an engine's change is halted because it turns the clients away; else ``None``.
 
-    After an empty change, an earlier halt counts too.
+    Only the changed engines count, or after an empty change all. A run that is about to be replaced does not.
     """
-    for unit, failure in sorted(state.now.turning_clients_away.items()):
-        is_new = unit in state.changed and failure != state.before.turning_clients_away.get(unit)
-        if is_new or state.is_empty:
+    for unit in state.watched:
+        failure = state.now.turning_clients_away.get(unit.id)
+        is_replaced = unit.stale or unit.id in state.now.status.pending_restarts
+        if failure is not None and not is_replaced and (unit.id in state.changed or state.is_empty):
             return RolloutCheck(
-                CLIENTS_CHECK, RolloutResult.FAIL, f"{unit} fails with its change: {failure.cause}"
+                CLIENTS_CHECK, RolloutResult.FAIL, f"{unit.id} fails with its change: {failure}"
             )
     return None
 

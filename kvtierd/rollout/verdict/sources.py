@@ -55,7 +55,7 @@ class VerdictSources:
             engines=engines,
             unproved={view.id for view in views if self._is_unproved(view)},
             turning_clients_away={
-                view.id: failure
+                view.id: failure.cause
                 for view in views
                 if (failure := records.get_or_empty(view.id).failure_with_clients(view.instance))
             },

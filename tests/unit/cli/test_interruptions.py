@@ -14,7 +14,8 @@ A, B = "kvtier-engine-a", "kvtier-engine-b"
 CASES = [
     ("apply", "PreviewApply", ["nothing was changed"]),
     ("apply", "Reload", ["goes on", "kvtierctl apply --wait"]),
-    ("apply --wait --window 0", "Reload", ["goes on", "no verdict", "kvtierctl apply --wait", "kvtierctl rollback"]),
+    ("apply --wait", "ApplyAndJudge", ["nothing was changed"]),
+    ("apply --wait --window 0", "ApplyAndJudge", ["goes on", "no verdict", "kvtierctl apply --wait", "kvtierctl rollback"]),
     ("reload", "Reload", ["goes on", "kvtierctl reload"]),
     ("start a", "ControlUnit", ["goes on", "kvtierctl start a --wait"]),
     ("start --all", "ControlUnit", ["goes on", "kvtierctl start --all --wait"]),
@@ -42,7 +43,13 @@ def interrupt(tmp_path, capsys):
                 raise KeyboardInterrupt
             return pb.StatusReply(units=[{"id": A}, {"id": B}]) if rpc == "Status" else pb.ReloadReply()
 
+        def stream(_rpc, request):
+            if not request.limits.window_seconds:
+                yield pb.VerdictUpdate(applying={})
+            raise KeyboardInterrupt
+
         with (
+            mock.patch.object(ControlClient, "_stream", side_effect=stream),
             mock.patch.object(ControlClient, "_call", side_effect=answer),
             pytest.raises(SystemExit) as ended,
         ):
@@ -65,6 +72,6 @@ def test_a_verb_that_only_reads_says_nothing(interrupt):
 
 
 def test_every_long_call_that_changes_something_has_a_case():
-    only_for_rollbacks = {"PreviewRollback", "SaveHistory", "ReportVerdict"}  # see test_rollback.py
+    only_for_rollbacks = {"PreviewRollback", "SaveHistory"}  # see test_rollback.py
     without_a_case = {"ClusterStatus", "FlushEngine", *only_for_rollbacks}  # a flush is a step of verify
     assert SLOW_CALL_SECONDS.keys() - {rpc for _, rpc, _ in CASES} == without_a_case

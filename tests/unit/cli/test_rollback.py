@@ -15,15 +15,15 @@ from structlog.testing import capture_logs
 from kvtierd import __version__
 from kvtierd.base.files import DirectoryLock
 from kvtierd.cli import main
-from kvtierd.cli.rollback import leftovers
+from kvtierd.cli.rollback import leftovers, steps
 from kvtierd.cli.rollback.steps import Rollback
 from kvtierd.control.handlers import handlers_of
 from kvtierd.control.server import ControlServer
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.verbs.settings_history import SettingsHistoryVerbs
-from kvtierd.errors import SettingsError
+from kvtierd.daemon.verbs.verdict import VerdictVerbs
+from kvtierd.errors import SettingsError, StateError
 from kvtierd.node.planning import host_plan
-from kvtierd.rollout.client_verdicts import ClientVerdicts
 from kvtierd.rollout.good_settings import (
     MAX_CONTENT_BYTES,
     MAX_ENTRIES,
@@ -35,10 +35,11 @@ from kvtierd.rollout.good_settings import (
 from kvtierd.rollout.records import RolloutRecord
 from kvtierd.rollout.revision import Contents, Revision
 from kvtierd.rollout.settings_recorder import SettingsRecorder
-from kvtierd.rollout.verdict.checks import RolloutVerdict
-from kvtierd.rollout.verdict.judge import RolloutWatch
+from kvtierd.rollout.verdict.checks import Judgement, RolloutVerdict
+from kvtierd.rollout.verdict.judge import ChangeJudge
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy
+from tests.support.mentions import Mentions
 from tests.support.mocks import mock_of
 from tests.support.node_lab import change_plan, make_applier, unit_spec
 from tests.unit.node.apply_lab import emulated_node, write_settings
@@ -66,14 +67,28 @@ class Lab:
         self.changes = RolloutRecord()
         self.applier = make_applier(node)
         self.keeper = SettingsRecorder(node, self.changes)
+        self.verdicts = [RolloutVerdict.READY]  # the next ones; the last stays
+        self.meanwhile = None  # awaited once, before a verdict
+        judge = mock_of(ChangeJudge, judge_change=self._judge_change)
         handlers = handlers_of(
-            SettingsHistoryVerbs(node, self.keeper, self.applier, mock_of(ClientVerdicts))
+            SettingsHistoryVerbs(node, self.keeper, self.applier),
+            VerdictVerbs(node, judge, self.keeper, self.applier.preview, self._reload),
         ) | {
-            "Reload": lambda restart_changed, retired_names: self.applier.reload(restart_changed),
+            "Reload": self._reload,
             "Status": pb.StatusReply,
             "Version": lambda: pb.VersionReply(version=__version__),
         }
         self.server = ControlServer(handlers, node.runtime_dir / "kvtierd.sock")
+
+    async def _reload(self, restart_changed, retired_names=()):
+        return await self.applier.reload(restart_changed)
+
+    async def _judge_change(self, _preview, apply, _limits, **_options):
+        reply = await apply()
+        meanwhile, self.meanwhile = self.meanwhile, None
+        if meanwhile is not None:
+            await meanwhile()
+        return Judgement(self.verdicts.pop(0) if len(self.verdicts) > 1 else self.verdicts[0], [], reply)
 
     async def apply(self, high=None, *, proves=True):
         if high:
@@ -115,16 +130,8 @@ class Lab:
 
     async def apply_bad(self, meanwhile=None):
         """Runs apply --wait --rollback to a bad verdict, and returns what it says of the rollback."""
-        loop = asyncio.get_running_loop()
-        verdicts = [RolloutVerdict.READY, RolloutVerdict.BAD]
-
-        def wait(_watch):
-            if meanwhile is not None and verdicts[-1] == RolloutVerdict.BAD:
-                asyncio.run_coroutine_threadsafe(meanwhile(), loop).result()
-            return verdicts.pop(), []
-
-        with mock.patch.object(RolloutWatch, "wait_for_verdict", wait):
-            code, output = await self.text("--wait", "--rollback", "--window", "0", "--json", verb="apply")
+        self.verdicts, self.meanwhile = [RolloutVerdict.BAD, RolloutVerdict.READY], meanwhile
+        code, output = await self.text("--wait", "--rollback", "--window", "0", "--json", verb="apply")
         assert code == 1, output
         return json.loads(output)["rollback"]
 
@@ -211,14 +218,14 @@ async def test_a_restart_that_only_waits_is_withdrawn(lab):
 async def test_a_good_change_is_taken_back_once_and_ids_lead_anywhere(lab):
     await lab.apply(80)
     await lab.apply(70)
-    steps = [
+    ways = [
         ("--last-good", False, 70),
         ("", True, 80),
         ("", False, 80),
         ("--to 1", True, 90),
         ("--to 3", True, 70),
     ]
-    for options, changed, high in steps:
+    for options, changed, high in ways:
         assert ((await lab.rollback(*options.split()))["changed"], lab.high) == (changed, high)
         await lab.round()
     listed = await lab.rollback("--list")
@@ -267,18 +274,19 @@ async def test_what_proves_settings(lab):
 async def test_a_bad_verdict_lasts_until_a_good_one(lab):
     await lab.apply(80)
     change = lab.keeper.history.change
-    await SettingsHistoryVerbs(lab.node, lab.keeper, lab.applier, mock_of(ClientVerdicts)).report_verdict(
-        change, bad=True
-    )
+
+    async def record(*, is_bad):
+        await lab.keeper.update(lambda history: history.with_verdict(change, is_bad=is_bad))
+
+    await record(is_bad=True)
     lab.keeper = SettingsRecorder(lab.node, lab.changes)  # the next daemon
-    verbs = SettingsHistoryVerbs(lab.node, lab.keeper, lab.applier, mock_of(ClientVerdicts))
     lab.drop_in.write_text("# a comment makes them no better\n")
     await lab.apply()
     assert lab.ids == [1]
-    await verbs.report_verdict(change, bad=False)
+    await record(is_bad=False)
     assert lab.ids == [1, 2]
     await lab.apply(90)
-    await verbs.report_verdict(change, bad=True)  # it comes late, and is not about these
+    await record(is_bad=True)  # it comes late, and is not about these
     assert lab.ids == [2, 1]
 
 
@@ -381,7 +389,9 @@ async def test_apply_does_not_take_the_next_change_for_its_own(lab, monkeypatch)
     """The other apply comes before this one has asked for the number of its change."""
     add_halted_restarts = lab.applier._changes.add_halted_restarts
 
-    async def apply_other(*_):
+    async def apply_other(_new, reply):
+        if reply.dry_run:
+            return
         monkeypatch.setattr(lab.applier._changes, "add_halted_restarts", add_halted_restarts)
         await lab.apply(70, proves=False)
 
@@ -585,18 +595,17 @@ def test_large_settings_displace_all_but_the_newest_good_ones():
 @pytest.mark.parametrize("verdict", [RolloutVerdict.UNCHANGED, RolloutVerdict.READY, RolloutVerdict.BAD])
 async def test_a_rollback_ends_with_its_result_and_its_verdict(lab, verdict):
     await lab.apply(80)
-    with mock.patch.object(RolloutWatch, "wait_for_verdict", return_value=(verdict, [])):
-        code, output = await lab.text("--wait")
-        assert output.splitlines()[-1] == f"verdict: {verdict}"
-        assert (code, "the rollback is finished" in output) == ((1, False) if verdict == "bad" else (0, True))
-        assert (await lab.rollback("--wait", code=code))["verdict"] == verdict
+    lab.verdicts = [verdict]
+    code, output = await lab.text("--wait")
+    assert output.splitlines()[-1] == f"verdict: {verdict}"
+    assert (code, "the rollback is finished" in output) == ((1, False) if verdict == "bad" else (0, True))
+    assert (await lab.rollback("--wait", code=code))["verdict"] == verdict
 
 
 async def test_an_apply_that_rolls_back_prints_only_the_verdict_on_its_change(lab):
     write_settings(lab.file, high=80)
-    verdicts = [(RolloutVerdict.BAD, []), (RolloutVerdict.READY, [])]
-    with mock.patch.object(RolloutWatch, "wait_for_verdict", side_effect=verdicts):
-        code, output = await lab.text("--wait", "--rollback", "--window", "0", verb="apply")
+    lab.verdicts = [RolloutVerdict.BAD, RolloutVerdict.READY]
+    code, output = await lab.text("--wait", "--rollback", "--window", "0", verb="apply")
     assert (code, lab.high) == (1, 90)
     assert [line for line in output.splitlines() if line.startswith("verdict:")] == ["verdict: bad"]
 
@@ -607,14 +616,43 @@ async def test_an_apply_that_rolls_back_prints_only_the_verdict_on_its_change(la
 )
 async def test_ctrl_c_after_a_bad_verdict_names_the_command_that_rolls_back(lab, step, remains):
     write_settings(lab.file, high=80)
+    lab.verdicts = [RolloutVerdict.BAD, RolloutVerdict.READY]
     with (
-        mock.patch.object(RolloutWatch, "wait_for_verdict", return_value=(RolloutVerdict.BAD, [])),
         mock.patch.object(Rollback, step, side_effect=KeyboardInterrupt),
         mock.patch("kvtierd.cli.interruption.print_text") as said,
     ):
         code, _ = await lab.text("--wait", "--rollback", "--window", "0", verb="apply")
     *_, what, advice = said.call_args.args
     assert (code, remains in what, lab.high) == (130, True, 80)
-    with mock.patch.object(RolloutWatch, "wait_for_verdict", return_value=(RolloutVerdict.READY, [])):
-        await lab.rollback(*advice.partition("kvtierctl rollback")[2].split())
+    await lab.rollback(*advice.partition("kvtierctl rollback")[2].split())
     assert lab.high == 90
+
+
+@pytest.mark.parametrize("step", ["save the history", "plan", "restore the files", "apply"])
+async def test_a_rollback_that_fails_says_that_the_bad_settings_stay_in_force(lab, monkeypatch, step):
+    full = StateError("no space to write a file")
+
+    async def fill_disk():
+        owner, name, failing = {
+            "save the history": (lab.keeper, "_save", mock.AsyncMock),
+            "plan": (lab.applier, "preview", mock.AsyncMock),
+            "restore the files": (steps, "_stage_replacement", mock.Mock),
+            "apply": (lab.applier, "reload", mock.AsyncMock),
+        }[step]
+        monkeypatch.setattr(owner, name, failing(side_effect=full))
+
+    write_settings(lab.file, high=80)
+    report = await lab.apply_bad(meanwhile=fill_disk)
+    assert report["error"]["message"] == Mentions("the bad settings stay in force")
+    assert (report["bad_settings_in_force"], lab.high) == (True, 80)
+    assert (await lab.rollback("--to", "1", code=1))["error"]["message"] == Mentions("stay in force")
+
+
+async def test_a_rollback_that_fails_after_its_apply_does_not_say_so(lab):
+    async def fail_next_wait():
+        lab.meanwhile = mock.AsyncMock(side_effect=StateError("the wait has failed"))
+
+    write_settings(lab.file, high=80)
+    report = await lab.apply_bad(meanwhile=fail_next_wait)
+    assert "stay in force" not in report["error"]["message"]
+    assert (report["bad_settings_in_force"], lab.high) == (False, 90)

@@ -1,6 +1,5 @@
 """What apply --wait and restart say while they wait, and when they give up."""
 
-import itertools
 import threading
 from unittest import mock
 
@@ -9,10 +8,7 @@ import pytest
 from kvtierd.cli import main
 from kvtierd.control.client import ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.plan.model import NodePlan
-from kvtierd.rollout.verdict.checks import Thresholds
-from kvtierd.rollout.verdict.judge import RolloutWatch
-from tests.support.mocks import mock_of
+from tests.support.verdict_lab import JudgedChange
 from tests.support.waiting import LONGEST_SECONDS
 
 A, B = "kvtier-engine-a", "kvtier-engine-b"
@@ -37,25 +33,13 @@ def status(*units, pending=(), waits=None, halted=(), **fields):
 
 
 @pytest.fixture
-def watch(monkeypatch):
+def watch():
     """Applies a change, and returns the verdict, its reason and the progress. The last status stays for ever."""
 
     def run(before, *statuses, **change):
-        clock = mock.Mock(spec=["monotonic", "sleep"])
-        clock.monotonic.return_value = 0
-        clock.sleep.side_effect = lambda seconds: clock.monotonic.configure_mock(
-            return_value=clock.monotonic() + seconds
-        )
-        monkeypatch.setattr("kvtierd.rollout.verdict.judge.time", clock)
-        client = mock_of(ControlClient)
-        client.status.side_effect = itertools.chain([before], statuses, itertools.repeat(statuses[-1]))
-        client.reload.return_value = pb.ReloadReply(**change or {"stale_units": [A]})
-        client.get_plan().plan_json = NodePlan(node="a", master="a", series="emulated").model_dump_json()
-        progress = []
-        watched = RolloutWatch(client, Thresholds(100, 0, 0, 1, 0, 1, 0), progress.append)
-        watched.apply()
-        verdict, checks = watched.wait_for_verdict()
-        return verdict, checks[-1].detail, progress
+        judged = JudgedChange(pb.ReloadReply(**change or {"stale_units": [A]}))
+        judgement = judged.run(before, *statuses)
+        return judgement.verdict, judgement.checks[-1].detail, judged.progress
 
     return run
 

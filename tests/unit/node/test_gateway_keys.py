@@ -20,6 +20,7 @@ from kvtierd.settings.difference import SettingDifference, replaced_gateway_keys
 from kvtierd.workload.demo import free_ports
 from tests.support.certificates import write_server_certificate
 from tests.support.mentions import Mentions, raises_code
+from tests.support.verdict_lab import state_of
 from tests.unit.node.apply_lab import emulated_node, write_settings
 
 GATEWAY = "kvtier-gateway-main"
@@ -87,7 +88,7 @@ def test_apply_does_not_wait_for_a_gateway_that_has_failed_to_take_a_new_key():
             )
         ]
     )
-    check = check_units(pb.StatusReply(), pb.ReloadReply(stale_units=[GATEWAY]), now)
+    check = check_units(state_of(pb.StatusReply(), pb.ReloadReply(stale_units=[GATEWAY]), now))
     assert (check.result, check.detail) == ("fail", Mentions("no such cipher"))
 
 

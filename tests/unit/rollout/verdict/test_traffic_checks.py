@@ -7,11 +7,10 @@ import math
 import pytest
 
 from bench import simulated_traffic
-from bench.simulated_traffic import DEFAULT_LIMITS, Traffic, simulate_changes
+from bench.simulated_traffic import DEFAULT_LIMITS, Traffic, simulate_changes, simulate_models
 from kvtierd.rollout.verdict.checks import Thresholds, verdict_of
-from kvtierd.rollout.verdict.traffic_checks import find_rejection_status, judge_failures, judge_traffic
+from kvtierd.rollout.verdict.traffic_checks import judge_failures, judge_traffic
 from kvtierd.rollout.verdict.window_traffic import WindowTraffic, sum_traffic
-from kvtierd.traffic.counts import Responses
 
 LIMITS = Thresholds(1800, 60, 120, 30, 0.01, 1.5, 0.1)  # the third window is the first after the warm-up
 
@@ -64,7 +63,8 @@ CASES = {
     "failures have no warm-up": (USUAL, [window(failed=20)], "bad"),
     "a sure rise within the limit": (window(served=1000), [window(served=1000, failed=100)], "good"),
     "about as many failures as before": (window(failed=10), [window(failed=15)], "good"),
-    "only failures": (WindowTraffic(), [WindowTraffic(failed=5)], "bad"),
+    "only failures": (WindowTraffic(), [WindowTraffic(failed=10)], "bad"),
+    "too few failures for an outage": (WindowTraffic(), [WindowTraffic(failed=9)], "unproven"),
     "some failures without a baseline": (WindowTraffic(), [window(failed=10)], "unproven"),
     "failures not reported": (USUAL, [window(failed=None)], "unproven"),
     "idle before": (QUIET, [USUAL], "unproven"),
@@ -117,12 +117,17 @@ def test_an_emptied_pool_excuses_only_what_a_low_hit_rate_explains():
     )
 
 
-@pytest.mark.parametrize(
-    ("failed_before", "failed_after", "status"), [(0, 3, "5xx"), (3, 7, ""), (3, 30, "5xx")]
-)
-def test_the_usual_failures_alone_are_no_rejection(failed_before, failed_after, status):
-    before = Responses({"served": 27, "5xx": failed_before})
-    assert find_rejection_status(before, Responses({"5xx": failed_after}), 60) == status
+def test_models_share_the_chance_of_a_false_alarm():
+    def result(peers):
+        return judge_failures("failed_requests", USUAL, window(failed=13), 1, LIMITS, peers=peers)[0].result
+
+    assert (result(1), result(8)) == ("fail", "pass")
+    few_batches = window_of([batch()] * 6)
+    slow = [window_of([batch(slow=10)] * 6)] * 3
+    verdicts = [
+        verdict_of(judge_traffic(few_batches, slow, LIMITS, blocks_lost=False, peers=n)[0]) for n in (1, 8)
+    ]
+    assert verdicts == ["bad", "unproven"]
 
 
 def count_verdicts(before, count, limits=DEFAULT_LIMITS, **change):
@@ -151,7 +156,31 @@ def test_too_few_requests_and_caches_that_still_fill_are_unproven():
     assert count_verdicts(Traffic(1000), 10, cache_fill_seconds=600) == {"unproven": 10}
 
 
-def test_a_gateways_suspicious_failures_get_further_windows(monkeypatch):
+LARGE, SMALL, IDLE = Traffic(5000, "similar"), Traffic(100, "similar"), Traffic(1e-9)
+
+
+@pytest.mark.parametrize("restarted", ["engine", "pool", "gateway"])
+@pytest.mark.parametrize(
+    "harm", [{}, {"ttft_factor": 30}, {"failure_rate": 0.3}, {"hit_probability": 0}], ids=str
+)
+def test_a_large_model_does_not_hide_the_harm_to_a_small_one(restarted, harm):
+    models = [(LARGE, LARGE), (SMALL, dataclasses.replace(SMALL, **harm))]
+    (outcome,) = simulate_models(models, 1, 1, LIMITS, [restarted])
+    failed = {check.model for check in outcome.checks if check.result == "fail"}
+    assert (outcome.verdict, failed) == (("bad", {"m1"}) if harm else ("good", set()))
+
+
+@pytest.mark.parametrize(
+    ("other", "restarted", "expected"),
+    [(SMALL, "engine", "unproven"), (SMALL, "pool", "good"), (IDLE, "pool", "unproven")],
+)
+def test_an_idle_model_lacks_proof_only_of_its_own_change(other, restarted, expected):
+    (outcome,) = simulate_models([(other, other), (IDLE, IDLE)], 1, 1, LIMITS, [restarted])
+    assert outcome.verdict == expected
+
+
+@pytest.fixture
+def only_the_gateway_counts_failures(monkeypatch):
     observe = simulated_traffic._Engine.observe
 
     def hide_engine_failures(engine, age_seconds):
@@ -159,6 +188,16 @@ def test_a_gateways_suspicious_failures_get_further_windows(monkeypatch):
         return observation.model_copy(update={"failed_requests": 0}), gateway
 
     monkeypatch.setattr(simulated_traffic._Engine, "observe", hide_engine_failures)
+
+
+@pytest.mark.usefixtures("only_the_gateway_counts_failures")
+def test_a_gateway_that_fails_only_a_small_model_is_bad():
+    (outcome,) = simulate_models([(LARGE, LARGE), (SMALL, Traffic(100, "similar", 0.3))], 1, 1)
+    assert [(c.name, c.model) for c in outcome.checks if c.result == "fail"] == [("gateway_failures", "m1")]
+
+
+@pytest.mark.usefixtures("only_the_gateway_counts_failures")
+def test_a_gateways_suspicious_failures_get_further_windows():
     outcomes = simulate_changes(Traffic(200, "similar"), Traffic(200, "similar", 0.05), 20, 1)
     caught = [outcome for outcome in outcomes if outcome.verdict == "bad"]
     assert {c.name for outcome in caught for c in outcome.checks if c.result == "fail"} == {
@@ -170,9 +209,9 @@ def test_a_gateways_suspicious_failures_get_further_windows(monkeypatch):
 def test_slow_scrapes_do_not_prolong_a_window_by_more_than_two_of_them(monkeypatch):
     scrape = simulated_traffic._Node.scrape
 
-    def scrape_slowly(node, plan):
-        node.sleep(10)
-        return scrape(node, plan)
+    async def scrape_slowly(node):
+        await node.sleep(10)
+        return await scrape(node)
 
     monkeypatch.setattr(simulated_traffic._Node, "scrape", scrape_slowly)
     (outcome,) = simulate_changes(Traffic(1000, "similar"), Traffic(1000, "similar"), 1, 1)
