@@ -17,7 +17,7 @@ from kvtierd.rollout.verdict.checks import Judgement, RolloutCheck, RolloutResul
 from kvtierd.rollout.verdict.judge import ChangeJudge
 from kvtierd.rollout.verdict.readiness import check_lost_names
 from kvtierd.rollout.verdict.wire import judgement_to_wire, limits_from_wire
-from kvtierd.settings.copies import read_settings_files
+from kvtierd.settings.copies import contents_by_path, read_settings_files
 
 FIRST_PLAN_SECONDS = 600.0  # hundreds of GiB of hugepages take minutes
 POLL_SECONDS = 0.1
@@ -113,7 +113,10 @@ class VerdictVerbs:
     async def _check_superseded(self, resumed: pb.AppliedChange) -> RolloutCheck | None:
         """Waits until this daemon has read the settings. Returns an unknown check if they are not the resumed ones."""
         await wait_until(lambda: self.node.has_tried_planning, FIRST_PLAN_SECONDS, POLL_SECONDS)
-        if self.recorder.refreshed_history().change == resumed.number:
+        # The apply that follows reads the files again, and must not bring an edit that nobody has asked for.
+        files = await asyncio.to_thread(read_settings_files, self.node.settings_file)
+        is_unedited = files == contents_by_path(self.node.settings_file, self.node.settings_copies)
+        if is_unedited and self.recorder.refreshed_history().change == resumed.number:
             return None
         return RolloutCheck("units", RolloutResult.UNKNOWN, "kvtierd has restarted with other settings")
 

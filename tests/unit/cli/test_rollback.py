@@ -17,6 +17,7 @@ from kvtierd.base.files import DirectoryLock
 from kvtierd.cli import main
 from kvtierd.cli.rollback import leftovers, steps
 from kvtierd.cli.rollback.steps import Rollback
+from kvtierd.control.client import ControlClient
 from kvtierd.control.handlers import handlers_of
 from kvtierd.control.server import ControlServer
 from kvtierd.control.v1 import control_pb2 as pb
@@ -78,7 +79,8 @@ class Lab:
             "Status": pb.StatusReply,
             "Version": lambda: pb.VersionReply(version=__version__),
         }
-        self.server = ControlServer(handlers, node.runtime_dir / "kvtierd.sock")
+        self.socket = node.runtime_dir / "kvtierd.sock"
+        self.server = ControlServer(handlers, self.socket)
 
     async def _reload(self, restart_changed, retired_names=()):
         return await self.applier.reload(restart_changed)
@@ -656,3 +658,26 @@ async def test_a_rollback_that_fails_after_its_apply_does_not_say_so(lab):
     report = await lab.apply_bad(meanwhile=fail_next_wait)
     assert "stay in force" not in report["error"]["message"]
     assert (report["bad_settings_in_force"], lab.high) == (False, 90)
+
+
+async def test_a_daemon_that_cannot_judge_says_so_and_changes_nothing(lab):
+    await lab.server.close()
+    lab.server = ControlServer({"Version": lambda: pb.VersionReply(version="0.6.0")}, lab.socket)
+    await lab.server.start()
+    write_settings(lab.file, high=80)
+    code, output = await lab.text("--wait", "--json", verb="apply")
+    assert (code, json.loads(output)["error"]["code"], lab.high) == (1, "control.unsupported", 90)
+
+
+@pytest.mark.parametrize(
+    ("later_changes", "edited_high", "verdict"), [(0, 90, "ready"), (1, 90, "unproven"), (0, 80, "unproven")]
+)
+async def test_a_wait_is_resumed_only_under_its_own_settings(lab, later_changes, edited_high, verdict):
+    resumed = pb.AppliedChange(number=lab.keeper.history.change - later_changes)
+    write_settings(lab.file, high=edited_high)
+
+    def resume():
+        with ControlClient(lab.socket) as client:
+            return list(client.apply_and_judge(resumed=resumed))[-1].verdict.verdict
+
+    assert (await asyncio.to_thread(resume), lab.high) == (verdict, 90)
