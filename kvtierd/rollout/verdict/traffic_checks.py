@@ -118,7 +118,7 @@ def judge_traffic(
                 _batch_costs(after, cost),
                 cold,
                 is_warmed_up=is_warmed_up,
-                max_p_value=MAX_P_VALUE / peers,
+                peers=peers,
             )
             for check, cost in _check_limits(before, after, limits)
         ]
@@ -165,7 +165,7 @@ def _weigh_evidence(
     cold: str,
     *,
     is_warmed_up: bool,
-    max_p_value: float,
+    peers: int,
 ) -> RolloutCheck:
     """Returns a failed check as PASS if chance explains it, and as UNKNOWN if too few batches or cold caches do.
 
@@ -174,9 +174,10 @@ def _weigh_evidence(
     """
     if check.result != RolloutResult.FAIL:
         return check
-    if lowest_rank_sum_p_value(len(old_costs), len(new_costs)) > max_p_value:
+    if lowest_rank_sum_p_value(len(old_costs), len(new_costs)) > MAX_P_VALUE / peers:
         return _amend(check, RolloutResult.UNKNOWN, "requests came too seldom to tell; use a longer --window")
-    if rank_sum_p_value(old_costs, new_costs) > (max_p_value if is_warmed_up else SUSPICIOUS_P_VALUE):
+    # With a queue, the false alarms are kept rare by the warm-up's windows, so the peers share that level too.
+    if rank_sum_p_value(old_costs, new_costs) > (MAX_P_VALUE if is_warmed_up else SUSPICIOUS_P_VALUE) / peers:
         return _amend(check, RolloutResult.PASS, "this may be chance")
     if not is_warmed_up:
         return _amend(check, RolloutResult.UNKNOWN, "caches are warming up")
