@@ -867,6 +867,36 @@ class PeerLogLine(_message.Message):
     text: str
     def __init__(self, code: _Optional[str] = ..., problem: _Optional[str] = ..., why: _Optional[str] = ..., hint: _Optional[str] = ..., text: _Optional[str] = ...) -> None: ...
 
+class PeerForwardRequest(_message.Message):
+    __slots__ = ("cluster", "sender", "rpc", "request", "user", "command_id")
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    SENDER_FIELD_NUMBER: _ClassVar[int]
+    RPC_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    COMMAND_ID_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    sender: str
+    rpc: str
+    request: bytes
+    user: str
+    command_id: str
+    def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., rpc: _Optional[str] = ..., request: _Optional[bytes] = ..., user: _Optional[str] = ..., command_id: _Optional[str] = ...) -> None: ...
+
+class PeerForwardPiece(_message.Message):
+    __slots__ = ("code", "problem", "why", "hint", "data")
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    WHY_FIELD_NUMBER: _ClassVar[int]
+    HINT_FIELD_NUMBER: _ClassVar[int]
+    DATA_FIELD_NUMBER: _ClassVar[int]
+    code: str
+    problem: str
+    why: str
+    hint: str
+    data: bytes
+    def __init__(self, code: _Optional[str] = ..., problem: _Optional[str] = ..., why: _Optional[str] = ..., hint: _Optional[str] = ..., data: _Optional[bytes] = ...) -> None: ...
+
 class ChangeHoldersRequest(_message.Message):
     __slots__ = ("cluster", "sender", "epoch", "token", "reason", "add_bytes", "remove_unit", "resize_unit")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]

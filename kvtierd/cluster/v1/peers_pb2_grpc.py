@@ -79,6 +79,11 @@ class PeersStub:
                 request_serializer=kvtierd_dot_v1_dot_peers__pb2.PeerLogsRequest.SerializeToString,
                 response_deserializer=kvtierd_dot_v1_dot_peers__pb2.PeerLogLine.FromString,
                 _registered_method=True)
+        self.Forward = channel.unary_stream(
+                '/kvtierd.v1.Peers/Forward',
+                request_serializer=kvtierd_dot_v1_dot_peers__pb2.PeerForwardRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_peers__pb2.PeerForwardPiece.FromString,
+                _registered_method=True)
         self.ChangeHolders = channel.unary_unary(
                 '/kvtierd.v1.Peers/ChangeHolders',
                 request_serializer=kvtierd_dot_v1_dot_peers__pb2.ChangeHoldersRequest.SerializeToString,
@@ -162,6 +167,13 @@ class PeersServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Forward(self, request, context):
+        """A call of the node's control service, for `kvtierctl --node`. The reply comes in pieces, without secrets.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ChangeHolders(self, request, context):
         """The master adds or removes a pool holder on the node. The reply comes when that has succeeded or failed.
         """
@@ -230,6 +242,11 @@ def add_PeersServicer_to_server(servicer, server):
                     servicer.Logs,
                     request_deserializer=kvtierd_dot_v1_dot_peers__pb2.PeerLogsRequest.FromString,
                     response_serializer=kvtierd_dot_v1_dot_peers__pb2.PeerLogLine.SerializeToString,
+            ),
+            'Forward': grpc.unary_stream_rpc_method_handler(
+                    servicer.Forward,
+                    request_deserializer=kvtierd_dot_v1_dot_peers__pb2.PeerForwardRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_peers__pb2.PeerForwardPiece.SerializeToString,
             ),
             'ChangeHolders': grpc.unary_unary_rpc_method_handler(
                     servicer.ChangeHolders,
@@ -490,6 +507,33 @@ class Peers:
             '/kvtierd.v1.Peers/Logs',
             kvtierd_dot_v1_dot_peers__pb2.PeerLogsRequest.SerializeToString,
             kvtierd_dot_v1_dot_peers__pb2.PeerLogLine.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Forward(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_stream(
+            request,
+            target,
+            '/kvtierd.v1.Peers/Forward',
+            kvtierd_dot_v1_dot_peers__pb2.PeerForwardRequest.SerializeToString,
+            kvtierd_dot_v1_dot_peers__pb2.PeerForwardPiece.FromString,
             options,
             channel_credentials,
             insecure,

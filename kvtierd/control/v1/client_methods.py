@@ -71,8 +71,17 @@ class ClientMethods:
     def cluster_status(self) -> pb.ClusterStatusReply:
         return self._call("ClusterStatus", pb.ClusterStatusRequest())
 
-    def switchover(self, node: str | None = None, wait_seconds: float | None = None, max_wait_seconds: float | None = None) -> pb.SwitchoverReply:
-        return self._call("Switchover", pb.SwitchoverRequest(node=node, wait_seconds=wait_seconds, max_wait_seconds=max_wait_seconds))
+    def forward(self, node: str | None = None, rpc: str | None = None, request: bytes | None = None, timeout_seconds: float | None = None, user: str | None = None, command_id: str | None = None) -> pb.ForwardReply:
+        return self._call("Forward", pb.ForwardRequest(node=node, rpc=rpc, request=request, timeout_seconds=timeout_seconds, user=user, command_id=command_id))
+
+    def engines(self) -> pb.NodeEngines:
+        return self._call("Engines", pb.EnginesRequest())
+
+    def cluster_engines(self) -> pb.ClusterEnginesReply:
+        return self._call("ClusterEngines", pb.ClusterEnginesRequest())
+
+    def switchover(self, node: str | None = None, wait_seconds: float | None = None, max_wait_seconds: float | None = None, user: str | None = None) -> pb.SwitchoverReply:
+        return self._call("Switchover", pb.SwitchoverRequest(node=node, wait_seconds=wait_seconds, max_wait_seconds=max_wait_seconds, user=user))
 
     def promote(self, force: bool | None = None) -> pb.PeersReply:
         return self._call("Promote", pb.PromoteRequest(force=force))

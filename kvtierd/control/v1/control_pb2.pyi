@@ -324,14 +324,106 @@ class ClusterStatusReply(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., mode: _Optional[str] = ..., master: _Optional[str] = ..., epoch: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[ClusterTier, _Mapping]]] = ..., pool_capacity_bytes: _Optional[int] = ..., pool_used_bytes: _Optional[int] = ..., at: _Optional[float] = ..., notes: _Optional[_Iterable[str]] = ..., emulated: _Optional[bool] = ..., models: _Optional[_Iterable[_Union[ModelTraffic, _Mapping]]] = ...) -> None: ...
 
 class SwitchoverRequest(_message.Message):
-    __slots__ = ("node", "wait_seconds", "max_wait_seconds")
+    __slots__ = ("node", "wait_seconds", "max_wait_seconds", "user")
     NODE_FIELD_NUMBER: _ClassVar[int]
     WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
     MAX_WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
     node: str
     wait_seconds: float
     max_wait_seconds: float
-    def __init__(self, node: _Optional[str] = ..., wait_seconds: _Optional[float] = ..., max_wait_seconds: _Optional[float] = ...) -> None: ...
+    user: str
+    def __init__(self, node: _Optional[str] = ..., wait_seconds: _Optional[float] = ..., max_wait_seconds: _Optional[float] = ..., user: _Optional[str] = ...) -> None: ...
+
+class ForwardRequest(_message.Message):
+    __slots__ = ("node", "rpc", "request", "timeout_seconds", "user", "command_id")
+    NODE_FIELD_NUMBER: _ClassVar[int]
+    RPC_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
+    TIMEOUT_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    COMMAND_ID_FIELD_NUMBER: _ClassVar[int]
+    node: str
+    rpc: str
+    request: bytes
+    timeout_seconds: float
+    user: str
+    command_id: str
+    def __init__(self, node: _Optional[str] = ..., rpc: _Optional[str] = ..., request: _Optional[bytes] = ..., timeout_seconds: _Optional[float] = ..., user: _Optional[str] = ..., command_id: _Optional[str] = ...) -> None: ...
+
+class ForwardReply(_message.Message):
+    __slots__ = ("code", "problem", "why", "hint", "reply")
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    WHY_FIELD_NUMBER: _ClassVar[int]
+    HINT_FIELD_NUMBER: _ClassVar[int]
+    REPLY_FIELD_NUMBER: _ClassVar[int]
+    code: str
+    problem: str
+    why: str
+    hint: str
+    reply: bytes
+    def __init__(self, code: _Optional[str] = ..., problem: _Optional[str] = ..., why: _Optional[str] = ..., hint: _Optional[str] = ..., reply: _Optional[bytes] = ...) -> None: ...
+
+class EnginesRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class EngineRow(_message.Message):
+    __slots__ = ("unit", "name", "model", "state", "reason", "cards", "running", "waiting", "ttft_p50_seconds", "ttft_p95_seconds")
+    UNIT_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    CARDS_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    TTFT_P50_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    TTFT_P95_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    unit: str
+    name: str
+    model: str
+    state: str
+    reason: str
+    cards: _containers.RepeatedScalarFieldContainer[int]
+    running: int
+    waiting: int
+    ttft_p50_seconds: float
+    ttft_p95_seconds: float
+    def __init__(self, unit: _Optional[str] = ..., name: _Optional[str] = ..., model: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., cards: _Optional[_Iterable[int]] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., ttft_p50_seconds: _Optional[float] = ..., ttft_p95_seconds: _Optional[float] = ...) -> None: ...
+
+class NodeEngines(_message.Message):
+    __slots__ = ("name", "engines", "card_count", "free_cards", "witness", "emulated", "this_node", "error_code", "error")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ENGINES_FIELD_NUMBER: _ClassVar[int]
+    CARD_COUNT_FIELD_NUMBER: _ClassVar[int]
+    FREE_CARDS_FIELD_NUMBER: _ClassVar[int]
+    WITNESS_FIELD_NUMBER: _ClassVar[int]
+    EMULATED_FIELD_NUMBER: _ClassVar[int]
+    THIS_NODE_FIELD_NUMBER: _ClassVar[int]
+    ERROR_CODE_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    engines: _containers.RepeatedCompositeFieldContainer[EngineRow]
+    card_count: int
+    free_cards: _containers.RepeatedScalarFieldContainer[int]
+    witness: bool
+    emulated: bool
+    this_node: bool
+    error_code: str
+    error: str
+    def __init__(self, name: _Optional[str] = ..., engines: _Optional[_Iterable[_Union[EngineRow, _Mapping]]] = ..., card_count: _Optional[int] = ..., free_cards: _Optional[_Iterable[int]] = ..., witness: _Optional[bool] = ..., emulated: _Optional[bool] = ..., this_node: _Optional[bool] = ..., error_code: _Optional[str] = ..., error: _Optional[str] = ...) -> None: ...
+
+class ClusterEnginesRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ClusterEnginesReply(_message.Message):
+    __slots__ = ("nodes",)
+    NODES_FIELD_NUMBER: _ClassVar[int]
+    nodes: _containers.RepeatedCompositeFieldContainer[NodeEngines]
+    def __init__(self, nodes: _Optional[_Iterable[_Union[NodeEngines, _Mapping]]] = ...) -> None: ...
 
 class SwitchoverReply(_message.Message):
     __slots__ = ("epoch", "seconds", "note")

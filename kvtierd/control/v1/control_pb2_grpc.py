@@ -124,6 +124,21 @@ class ControlStub:
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.ClusterStatusRequest.SerializeToString,
                 response_deserializer=kvtierd_dot_v1_dot_control__pb2.ClusterStatusReply.FromString,
                 _registered_method=True)
+        self.Forward = channel.unary_unary(
+                '/kvtierd.v1.Control/Forward',
+                request_serializer=kvtierd_dot_v1_dot_control__pb2.ForwardRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_control__pb2.ForwardReply.FromString,
+                _registered_method=True)
+        self.Engines = channel.unary_unary(
+                '/kvtierd.v1.Control/Engines',
+                request_serializer=kvtierd_dot_v1_dot_control__pb2.EnginesRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_control__pb2.NodeEngines.FromString,
+                _registered_method=True)
+        self.ClusterEngines = channel.unary_unary(
+                '/kvtierd.v1.Control/ClusterEngines',
+                request_serializer=kvtierd_dot_v1_dot_control__pb2.ClusterEnginesRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_control__pb2.ClusterEnginesReply.FromString,
+                _registered_method=True)
         self.Switchover = channel.unary_unary(
                 '/kvtierd.v1.Control/Switchover',
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.SwitchoverRequest.SerializeToString,
@@ -304,8 +319,29 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Forward(self, request, context):
+        """Makes one of these calls on the named node: Status, Why, Engines, ControlUnit, StopAll, Switchover.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Engines(self, request, context):
+        """This node's engines and free cards.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ClusterEngines(self, request, context):
+        """Engines of every node. Answers within five seconds.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Switchover(self, request, context):
-        """On the master: hands mastership over to the named node; cached blocks are kept.
+        """Has the master hand mastership over to the named node; cached blocks are kept.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -464,6 +500,21 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.ClusterStatus,
                     request_deserializer=kvtierd_dot_v1_dot_control__pb2.ClusterStatusRequest.FromString,
                     response_serializer=kvtierd_dot_v1_dot_control__pb2.ClusterStatusReply.SerializeToString,
+            ),
+            'Forward': grpc.unary_unary_rpc_method_handler(
+                    servicer.Forward,
+                    request_deserializer=kvtierd_dot_v1_dot_control__pb2.ForwardRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_control__pb2.ForwardReply.SerializeToString,
+            ),
+            'Engines': grpc.unary_unary_rpc_method_handler(
+                    servicer.Engines,
+                    request_deserializer=kvtierd_dot_v1_dot_control__pb2.EnginesRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_control__pb2.NodeEngines.SerializeToString,
+            ),
+            'ClusterEngines': grpc.unary_unary_rpc_method_handler(
+                    servicer.ClusterEngines,
+                    request_deserializer=kvtierd_dot_v1_dot_control__pb2.ClusterEnginesRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_control__pb2.ClusterEnginesReply.SerializeToString,
             ),
             'Switchover': grpc.unary_unary_rpc_method_handler(
                     servicer.Switchover,
@@ -1002,6 +1053,87 @@ class Control:
             '/kvtierd.v1.Control/ClusterStatus',
             kvtierd_dot_v1_dot_control__pb2.ClusterStatusRequest.SerializeToString,
             kvtierd_dot_v1_dot_control__pb2.ClusterStatusReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Forward(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtierd.v1.Control/Forward',
+            kvtierd_dot_v1_dot_control__pb2.ForwardRequest.SerializeToString,
+            kvtierd_dot_v1_dot_control__pb2.ForwardReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Engines(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtierd.v1.Control/Engines',
+            kvtierd_dot_v1_dot_control__pb2.EnginesRequest.SerializeToString,
+            kvtierd_dot_v1_dot_control__pb2.NodeEngines.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ClusterEngines(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtierd.v1.Control/ClusterEngines',
+            kvtierd_dot_v1_dot_control__pb2.ClusterEnginesRequest.SerializeToString,
+            kvtierd_dot_v1_dot_control__pb2.ClusterEnginesReply.FromString,
             options,
             channel_credentials,
             insecure,
