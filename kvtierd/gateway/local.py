@@ -20,6 +20,7 @@ from kvtierd.base.sanitize import sanitize
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import GATEWAY_WORKERS
 from kvtierd.base.tasks import Job
+from kvtierd.cluster.peers.facts import ShutdownNotice
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import KvtierError, StateError
 from kvtierd.gateway.client import GatewayError, list_workers, remove_worker
@@ -37,6 +38,7 @@ from kvtierd.settings import GatewaySettings
 # Below ``membership.CALL_SECONDS``: a peer's call waits while the gateway is asked.
 ASK_SECONDS = 1.5
 UNLISTED_SECONDS = 15.0  # by then a gateway has dropped a worker that has left its list
+REPORT_SECONDS = 5.0  # between a node's reports at rest; longer with more than ten gateways
 MAX_REMOVALS = 8  # for each look at the gateway
 
 WORKERS_NOT_SAVED = ProblemKind(
@@ -47,6 +49,11 @@ WORKERS_NOT_SAVED = ProblemKind(
 @functools.cache
 def _reports_adapter() -> TypeAdapter[dict[str, WorkerReport]]:
     return TypeAdapter(dict[str, WorkerReport])
+
+
+def report_interval_seconds(recipients: int) -> float:
+    """Returns the pause at rest between the reports of a node that sends them to this many nodes."""
+    return REPORT_SECONDS * max(1.0, recipients / 10)
 
 
 class LocalGateway:
@@ -77,6 +84,7 @@ class LocalGateway:
         self._calls = DeadlineCalls()
         self._asking = Job("gateway workers")
         self._last_answer = Confirmation(running=False)
+        self._counted_silent: set[str] = set()  # the nodes whose engines the last answer's counts leave out
         self.placeholders = Placeholders()
         self.traffic: pb.Traffic | None = None
         self.routed: Collection[str] | None = None
@@ -122,6 +130,24 @@ class LocalGateway:
         roles = ("prefill", "decode") if plan.disaggregated else ("both",)
         expected = {(name, role) for name in self._known_served_names(plan) for role in roles}
         return tuple(ModelWorkers(*key, routed[key]) for key in sorted(expected | routed.keys()))
+
+    def silent_nodes(self) -> set[str]:
+        """Returns the peers that have missed two reports, unless their daemon has said that its units run on."""
+        plan = self._plan
+        if plan is None:
+            return set()
+        network = self._node.membership.network
+        limit_seconds = 2 * report_interval_seconds(len(plan.nodes) + 1)
+        silent = set()
+        for name in self.reports.keys() & network.links.keys():
+            facts = network.links[name].facts
+            units_run_on = facts is not None and facts.farewell == ShutdownNotice.DAEMON
+            quiet_seconds = network.contact(name).last_contact_seconds
+            if quiet_seconds is None:
+                quiet_seconds = monotonic_seconds() - self._started_seconds
+            if quiet_seconds > limit_seconds and not units_run_on:
+                silent.add(name)
+        return silent
 
     def _known_served_names(self, plan: GatewayPlan) -> set[str]:
         """Returns the served names of the reported engines whose role fits the gateway, running or not."""
@@ -177,6 +203,8 @@ class LocalGateway:
         """Returns whether this report has been written already, and the gateway routes accordingly."""
         # A write in progress may hold another report of this sender, and ``_saved`` does not show that yet.
         if self._writing.locked() or self._saved is None or self._saved.get(sender) != report:
+            return False
+        if self._counted_silent != self.silent_nodes():
             return False
         answer = self.confirmation_for(report)
         return answer.running and all(map(answer.confirms, report.engines))
@@ -293,9 +321,10 @@ class LocalGateway:
             in_flight = {name: routable[name] for name in self.placeholders.record_routable(set(routable))}
             self.further_ranks = sum(state.routable for state in states.values()) - len(routable)
             self.routed = in_flight.keys()
-            self._last_answer = Confirmation(
-                in_flight, counts=count_engines(self.counted_reports().values(), in_flight)
-            )
+            self._counted_silent = self.silent_nodes()
+            # A worker's id begins with its node's name.
+            serving = {name for name in in_flight if name.partition("/")[0] not in self._counted_silent}
+            self._last_answer = Confirmation(in_flight, counts=count_engines(self.counted_reports().values(), serving))
         except KvtierError as error:
             self._last_answer = Confirmation(problem=error.message_with_reason())
         else:

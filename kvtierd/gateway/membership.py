@@ -19,7 +19,7 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.drain import DRAIN_SECONDS, DrainResult, drain
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
 from kvtierd.errors import ClusterError
-from kvtierd.gateway.local import LocalGateway
+from kvtierd.gateway.local import LocalGateway, report_interval_seconds
 from kvtierd.gateway.ranks import list_rank_urls
 from kvtierd.gateway.wire import confirmation_from_wire, report_to_wire
 from kvtierd.gateway.workers import (
@@ -41,7 +41,6 @@ CALL_SECONDS = 3.0
 REFRESH_SECONDS = 1.0
 POLL_SECONDS = 0.2
 RETRY_SECONDS = 1.0
-REPORT_SECONDS = 5.0  # at rest; longer with more than ten gateways
 UNUSABLE_SECONDS = 30.0  # longer than a gateway takes to start, or to move to another node
 PEER_SECONDS = 60.0  # how old a peer's list of engines may be
 
@@ -231,7 +230,7 @@ class GatewayMembership:
             return POLL_SECONDS
         if unconfirmed or answer.problem:
             return RETRY_SECONDS
-        return REPORT_SECONDS * max(1.0, len(self._recipients) / 10)
+        return report_interval_seconds(len(self._recipients))
 
     async def _send_report(self, name: str, report: WorkerReport) -> Confirmation:
         """Sends a report to a node and returns the answer. Any failure becomes the answer's ``problem``.
@@ -450,10 +449,13 @@ class GatewayMembership:
         if local.name not in answers:
             counts = next((answer.counts for answer in answers.values() if answer.counts), ())
         workers = [worker_message(local.name, entry, answers) for entry in self._reported_entries()]
+        silent = local.silent_nodes()
         for name, report in sorted(local.counted_reports().items()):
             if name != local.name:
                 answers = {local.name: local.confirmation_for(report)}
-                workers += [worker_message(name, entry, answers) for entry in report.engines]
+                workers += [
+                    worker_message(name, entry, answers, is_silent=name in silent) for entry in report.engines
+                ]
         settings = self._node.settings.gateway
         return pb.Gateway(
             name=settings.name if settings else "",
@@ -561,9 +563,11 @@ class GatewayMembership:
         return not is_loading_elsewhere and all(view.ready for view in views)
 
 
-def worker_message(node: str, entry: EngineEntry, answers: Mapping[str, Confirmation]) -> pb.GatewayWorker:
+def worker_message(
+    node: str, entry: EngineEntry, answers: Mapping[str, Confirmation], *, is_silent: bool = False
+) -> pb.GatewayWorker:
     """Describes one engine as the gateways see it. ``answers`` holds the gateways' confirmations by node."""
-    state, reason = worker_state(entry, answers)
+    state, reason = worker_state(entry, answers, node if is_silent else "")
     message = pb.GatewayWorker(
         node=node, unit=entry.unit, state=state, reason=reason, model=entry.served_name, role=entry.role
     )

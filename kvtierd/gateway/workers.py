@@ -308,10 +308,12 @@ def _why_not_list_peer_worker(
     return None
 
 
-def worker_state(entry: EngineEntry, answers: Mapping[str, Confirmation]) -> tuple[str, str]:
+def worker_state(
+    entry: EngineEntry, answers: Mapping[str, Confirmation], silent_node: str = ""
+) -> tuple[str, str]:
     """Returns an engine's state ("in", "joining", "leaving", "out" or "unknown") and the reason, for operators.
 
-    ``answers`` are those of the gateways, by node.
+    ``answers`` are those of the gateways, by node. ``silent_node`` names the engine's node if that has fallen silent.
     """
     if entry.worker is None:
         return "out", entry.reason
@@ -319,6 +321,11 @@ def worker_state(entry: EngineEntry, answers: Mapping[str, Confirmation]) -> tup
     routed = any(worker_id in answer.routed for answer in answers.values())
     if entry.listing == "out":
         return "leaving" if routed else "out", entry.reason
+    if silent_node and routed:
+        # A gateway's health checks take from 15 s to minutes to notice a lost host.
+        return "unknown", f"{silent_node} does not answer, but the gateway has not given its engine up"
+    if silent_node:
+        return "out", f"{silent_node} does not answer"
     missing = []
     for node, answer in answers.items():
         if answer.problem:

@@ -232,7 +232,7 @@ def launcher(lab, monkeypatch):
     """The launcher's answers, on a node whose only model has no engine."""
     answers = mock.AsyncMock(return_value=b'{"m": 1001}')
     monkeypatch.setattr("kvtierd.gateway.placeholders.ask_main_process", answers)
-    monkeypatch.setattr(gateway, "REPORT_SECONDS", 3600)
+    monkeypatch.setattr("kvtierd.gateway.local.REPORT_SECONDS", 3600)
     monkeypatch.setattr(gateway, "RETRY_SECONDS", 3600)
     plan = lab.node.plan.gateway
     workers = {unit: worker.model_copy(update={"served_name": "m"}) for unit, worker in plan.workers.items()}

@@ -204,3 +204,8 @@ def test_an_engine_that_may_be_hung_is_only_a_fallback():
 def test_states_and_confirmations(listing, answer, state, confirmed):
     entry = dataclasses.replace(listed("a"), listing=listing)
     assert (worker_state(entry, {"g": answer})[0], answer.confirms(entry)) == (state, confirmed)
+
+
+@pytest.mark.parametrize(("routed", "state"), [({"a": 0}, "unknown"), ({}, "out")])
+def test_an_engine_of_a_silent_node_is_neither_in_nor_joining(routed, state):
+    assert worker_state(listed("a"), {"g": Confirmation(routed)}, silent_node="n2")[0] == state
