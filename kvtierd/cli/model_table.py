@@ -32,10 +32,14 @@ def model_table(rows: Sequence[pb.ModelTraffic]) -> FittedTable:
     return table
 
 
+def format_ttft(seconds: float) -> str:
+    return f"{seconds * 1000:.0f} ms" if seconds < 1 else f"{seconds:.1f} s"
+
+
 def _format_ttft(row: pb.ModelTraffic, seconds: float) -> str:
     """Formats ``seconds`` if the row has a TTFT. Otherwise returns "-" if no request was served, else "?"."""
     if row.HasField("ttft_p50_seconds"):
-        return f"{seconds * 1000:.0f} ms" if seconds < 1 else f"{seconds:.1f} s"
+        return format_ttft(seconds)
     served = row.requests - sum(failures.requests for failures in row.failures)
     return "?" if served or not row.HasField("requests") else "-"
 

@@ -146,6 +146,11 @@ def start_faults(
     return [fault for fault in faults if fault]
 
 
+def is_free(npu: Npu) -> bool:
+    """Returns whether the die is neither unhealthy nor has its HBM in use. What is not known is no fault."""
+    return not health_fault(npu) and not _memory_fault(npu, (), frozenset())
+
+
 def health_fault(npu: Npu) -> str | None:
     """Returns a message if the die's health is Alarm or Critical, else ``None``."""
     if (npu.health or "").lower() not in BAD_HEALTH:
