@@ -29,7 +29,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     import typer
 
     from kvtierd.cli.app import app
-    from kvtierd.cli.common import final_warnings, piped_width, warn
+    from kvtierd.cli.common import advised, final_warnings, piped_width, warn
     from kvtierd.cli.interruption import clear_interrupt_notice, print_interrupt_notice
 
     usage_error: type[Exception] = typer.BadParameter.__bases__[0]  # typer brings a click of its own
@@ -61,6 +61,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     if code == INTERRUPTED:
         print_interrupt_notice()
     clear_interrupt_notice()
+    advised["node"] = None
     while final_warnings:
         warn(final_warnings.pop())
     sys.exit(code)
@@ -68,10 +69,10 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 def _print_error(error: KvtierError, *, as_json: bool) -> None:
     """Prints the error as JSON on stdout, or else as text on stderr."""
-    from kvtierd.cli.common import print_raw, print_text
+    from kvtierd.cli.common import print_raw, print_text, with_advised_node
 
     if as_json:
-        print_raw(json.dumps({"error": error.as_dict()}))
+        print_raw(json.dumps({"error": with_advised_node(error.as_dict())}))
         return
     text = f"kvtierctl: {error.message}"
     text += f"\n  why: {error.why}" if error.why else ""

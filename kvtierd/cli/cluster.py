@@ -13,6 +13,7 @@ from kvtierd.cli.common import (
     SettingsOption,
     SocketOption,
     connect,
+    operator_name,
     print_json,
     print_text,
     was_given,
@@ -63,7 +64,7 @@ def switchover(
     ] = 60.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Hand mastership over to another node; run it on the master. Engines keep running and cached blocks are kept.
+    """Hand mastership over to a node; run it on any node. Engines keep running and cached blocks are kept.
 
     Exit 1 unless that node is the master and serves within the time. A note says so if the cached blocks were lost.
 
@@ -72,7 +73,7 @@ def switchover(
     max_wait_seconds = wait if was_given(context, "wait") else MAX_WAIT_SECONDS
     with connect(settings, socket) as client:
         set_interrupt_notice(f"the switchover to {node} goes on", "kvtierctl peers shows who the master is")
-        reply = client.switchover(node, wait, max_wait_seconds)
+        reply = client.switchover(node, wait, max_wait_seconds, operator_name())
     if as_json:
         print_json(message_dict(reply))
         return
@@ -97,7 +98,7 @@ def promote(
         raise UsageError(
             "promote makes this node the master without asking the old one",
             hint="with the old master switched off or cut from the network: kvtierctl promote --force;"
-            " with it alive, on it: kvtierctl switchover NODE",
+            " with it alive: kvtierctl switchover NODE",
         )
     with connect(settings, socket) as client:
         set_interrupt_notice(

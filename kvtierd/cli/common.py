@@ -13,6 +13,7 @@ import typer
 
 from kvtierd.base.sanitize import sanitize
 from kvtierd.base.wording import join_names, with_unit_names
+from kvtierd.cli.node_advice import address_commands
 from kvtierd.cli.wait_option import BARE_WAIT
 
 if TYPE_CHECKING:
@@ -40,6 +41,8 @@ JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON with docume
 global_options: dict[str, Path | None] = {"settings": None, "socket": None}
 # Warnings that are printed when the verb has ended.
 final_warnings: set[str] = set()
+# With --node: the node that the printed texts are about, so that their advice is for that node.
+advised: dict[str, str | None] = {"node": None}
 
 
 def was_given(context: typer.Context, parameter: str) -> bool:
@@ -151,9 +154,14 @@ def is_node_specified(settings: Path | None, socket: Path | None) -> bool:
 
 
 def connect(
-    settings: Path | None, socket: Path | None, *, needs_settings: bool = False, any_release: bool = False
+    settings: Path | None,
+    socket: Path | None,
+    *,
+    needs_settings: bool = False,
+    any_release: bool = False,
+    node: str | None = None,
 ) -> ControlClient:
-    """Returns a client for the daemon, which connects at the first call.
+    """Returns a client for the daemon, or through it for the daemon of ``node``. It connects at the first call.
 
     Raises ``InvalidSettingsError`` as ``socket_path`` does; with ``needs_settings``, also where a warning would do.
     ``any_release`` is for the verbs that the refusal of too old a daemon itself asks for.
@@ -161,7 +169,27 @@ def connect(
     from kvtierd.control.client import ControlClient
 
     path = socket_path(settings, socket, needs_settings=needs_settings)
-    return ControlClient(path, checks_release=not any_release)
+    if node is None:
+        return ControlClient(path, checks_release=not any_release)
+    from kvtierd.control.node_client import NodeClient
+
+    def set_advised_node(is_from_node: bool) -> None:
+        advised["node"] = node if is_from_node else None
+
+    set_advised_node(True)
+    return NodeClient(path, sanitize(node), operator_name(), set_advised_node)
+
+
+def operator_name() -> str:
+    """Returns the name of the user who runs kvtierctl; under sudo, with that of the user who has called sudo."""
+    import pwd
+
+    try:
+        name = pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:
+        name = f"uid {os.getuid()}"
+    caller = os.environ.get("SUDO_USER", name)
+    return sanitize(name if caller == name else f"{caller} (as {name})")
 
 
 def is_interactive() -> bool:
@@ -190,7 +218,19 @@ def print_text(*lines: str, error: bool = False) -> None:
 
 def format_for_display(text: str) -> str:
     """Returns the text as one line, with control characters escaped and unit ids replaced by names."""
-    return with_unit_names(sanitize(text))
+    return with_unit_names(sanitize(with_advised_node(text)))
+
+
+def with_advised_node(value: Any) -> Any:
+    """Returns a text or JSON value whose commands are for the node of --node. The output of units is unchanged."""
+    node = advised["node"]
+    if node is None:
+        return value
+    if isinstance(value, dict):
+        return {key: part if key == "last_lines" else with_advised_node(part) for key, part in value.items()}
+    if isinstance(value, list):
+        return [with_advised_node(part) for part in value]
+    return address_commands(value, node) if isinstance(value, str) else value
 
 
 def print_quoted(line: str) -> None:
@@ -205,4 +245,4 @@ def print_raw(text: str) -> None:
 
 def print_json(value: Any) -> None:
     """Prints the value as one indented JSON document on stdout."""
-    print_raw(json.dumps(value, indent=2))
+    print_raw(json.dumps(with_advised_node(value), indent=2))

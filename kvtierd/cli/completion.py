@@ -76,3 +76,11 @@ UnitArgument = Annotated[
 EngineArgument = Annotated[
     str, typer.Argument(metavar="ENGINE", help="An engine of this node.", autocompletion=engine_names)
 ]
+
+
+NodeOption = Annotated[
+    str | None,
+    typer.Option(
+        "--node", metavar="NODE", help="A node of the cluster; default: this one.", autocompletion=node_names
+    ),
+]

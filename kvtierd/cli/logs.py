@@ -16,7 +16,7 @@ from kvtierd.cli.common import (
     print_quoted,
     print_raw,
 )
-from kvtierd.cli.completion import UnitArgument, node_names
+from kvtierd.cli.completion import NodeOption, UnitArgument
 from kvtierd.cli.from_disk import show_without_daemon
 
 if TYPE_CHECKING:
@@ -31,15 +31,7 @@ def logs(
     lines: Annotated[
         int, typer.Option("--last", "--lines", "-n", min=1, max=10_000, help="Number of past lines.")
     ] = 50,
-    node: Annotated[
-        str | None,
-        typer.Option(
-            "--node",
-            metavar="NODE",
-            help="Show the unit of this node of the cluster.",
-            autocompletion=node_names,
-        ),
-    ] = None,
+    node: NodeOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Show the captured output of a unit.

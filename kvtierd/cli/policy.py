@@ -24,9 +24,10 @@ from kvtierd.cli.common import (
     load_selected_settings,
     piped_width,
     print_json,
+    print_raw,
     print_text,
 )
-from kvtierd.cli.completion import unit_names
+from kvtierd.cli.completion import NodeOption, unit_names
 from kvtierd.cli.from_disk import print_stored_state, show_without_daemon
 from kvtierd.cli.interruption import set_interrupt_notice
 from kvtierd.control.messages import message_dict
@@ -61,6 +62,7 @@ def why(
         int, typer.Option("--last", "-n", min=1, max=500, help="Actions, and changes of settings, to show.")
     ] = 10,
     all_rules: Annotated[bool, typer.Option("--all", "-a", help="Include inactive rules.")] = False,
+    node: NodeOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Explain a unit's state and why kvtierd does or does not act: rule evaluations and recent actions.
@@ -73,16 +75,18 @@ def why(
     settings_changes [{at, settings [{key, old, new}]}].
     """
 
-    def show_stored(node: StoredNode) -> None:
-        if not as_json:
-            print_stored_state(node, unit, last)
+    def show_stored(stored: StoredNode) -> None:
+        if node is None and not as_json:
+            print_stored_state(stored, unit, last)
 
-    with show_without_daemon(settings, socket, show_stored), connect(settings, socket) as client:
+    with show_without_daemon(settings, socket, show_stored), connect(settings, socket, node=node) as client:
         reply = client.why(unit, last=last)
     if as_json:
         print_json(message_dict(reply))
         return
-    print_text(*wrap_to_terminal(why_lines(reply, all_rules=all_rules)))
+    lines = [format_for_display(line) for line in why_lines(reply, all_rules=all_rules)]
+    # Not formatted again: a command that is wrapped before its --node would get a second one.
+    print_raw("\n".join(wrap_to_terminal(lines)))
 
 
 class _RepeatShortener:

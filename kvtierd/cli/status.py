@@ -16,8 +16,10 @@ from kvtierd.cli.common import (
     print_json,
     warn_of_ignored,
 )
+from kvtierd.cli.completion import NodeOption
 from kvtierd.cli.from_disk import print_stored_state, show_without_daemon
 from kvtierd.control.messages import message_dict
+from kvtierd.errors import UsageError
 
 if TYPE_CHECKING:
     from kvtierd.doctor.stored_node import StoredNode
@@ -39,6 +41,7 @@ def status(
         bool,
         typer.Option("--all", "-a", help="Show every unit, figure, gateway worker and client of the pool."),
     ] = False,
+    node: NodeOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Show tiers, units and problems of this node. Exit 1 when there is a problem.
@@ -69,6 +72,8 @@ def status(
     stopped (on purpose), maintenance {by, since, reason, text}}];
     notes (where the engines of one model differ); emulated.
     """
+    if cluster and node is not None:
+        raise UsageError("--cluster means every node, but --node names one", hint="leave out one of the two")
     if as_json:
         warn_of_ignored(context, "with --json", "watch")
     elif cluster:
@@ -77,11 +82,11 @@ def status(
         show_cluster_status(settings, socket, watch=watch, as_json=as_json)
         return
 
-    def show_stored(node: StoredNode) -> None:
-        if not as_json:
-            print_stored_state(node, "", STORED_EVENTS)
+    def show_stored(stored: StoredNode) -> None:
+        if node is None and not as_json:
+            print_stored_state(stored, "", STORED_EVENTS)
 
-    with show_without_daemon(settings, socket, show_stored), connect(settings, socket) as client:
+    with show_without_daemon(settings, socket, show_stored), connect(settings, socket, node=node) as client:
         if watch and not as_json:
             from kvtierd.cli.console import refresh_until_interrupted
             from kvtierd.cli.status_text import render
@@ -89,7 +94,8 @@ def status(
             refresh_until_interrupted(lambda: render(client.status(), in_full=in_full), WATCH_SECONDS)
             return
         reply = client.status()
-        drop_repeated_warning(record.code for record in reply.problem_records)
+        if node is None:
+            drop_repeated_warning(record.code for record in reply.problem_records)
         if as_json:
             print_json(message_dict(reply))
         else:

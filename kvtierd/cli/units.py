@@ -1,4 +1,4 @@
-"""kvtierctl start, stop, restart and drain: control the units of this node."""
+"""kvtierctl start, stop, restart and drain: control the units of a node."""
 
 from __future__ import annotations
 
@@ -21,8 +21,9 @@ from kvtierd.cli.common import (
     print_quoted,
     print_text,
     warn,
+    with_advised_node,
 )
-from kvtierd.cli.completion import EngineArgument, UnitArgument, unit_names
+from kvtierd.cli.completion import EngineArgument, NodeOption, UnitArgument, unit_names
 from kvtierd.cli.interruption import set_interrupt_notice
 from kvtierd.cli.wait_option import WAIT_SECONDS
 from kvtierd.control.messages import message_dict
@@ -56,8 +57,9 @@ def start(
     more: MoreUnits = None,
     settings: SettingsOption = None,
     socket: SocketOption = None,
-    all_units: Annotated[bool, typer.Option("--all", "-a", help="Start every unit of this node.")] = False,
+    all_units: Annotated[bool, typer.Option("--all", "-a", help="Start every unit of the node.")] = False,
     wait: WaitOption = 60.0,
+    node: NodeOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Start units that were stopped or have failed. A follower's MetaService stays on standby, which counts as success.
@@ -68,9 +70,11 @@ def start(
     _require_either_unit_or_all(unit, all_units=all_units)
     follows_starts = is_wait_bare(context)
     if not all_units and not more:
-        _control_unit("start", unit, settings, socket, wait, as_json, follows_starts=follows_starts)
+        _control_unit(
+            "start", unit, settings, socket, wait, as_json, node=node, follows_starts=follows_starts
+        )
         return
-    with connect(settings, socket) as client:
+    with connect(settings, socket, node=node) as client:
         ids = _resolve_unit_ids(client, [unit, *more], wait) if more else _fetch_all_unit_ids(client, wait)
         _set_start_interrupt_notice(" ".join(ids) if more else "--all")
         _start_units(client, ids, 0.0)  # at once, since they wait for one another
@@ -94,6 +98,7 @@ def restart(
     ] = False,
     force: Annotated[bool, typer.Option("--force", help="Both --now and --ignore-halt.")] = False,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    node: NodeOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Restart units in the order given. An engine waits until no other of its model and role restarts.
@@ -110,7 +115,7 @@ def restart(
     options = {"now": now, "ignore_halt": ignore_halt, "force": force}
     follows_starts = is_wait_bare(context)
     units = []
-    with connect(settings, socket) as client:
+    with connect(settings, socket, node=node) as client:
         status = _wait_for_first_plan(client, wait)
         remaining = _resolve_unit_ids(client, [unit, *more], wait) if more else [unit]
         _confirm_without_edit(status.edit_note, may_ask=not yes and not as_json and is_interactive())
@@ -125,7 +130,7 @@ def restart(
                     )
                 units.append(reply.unit)
                 note = reply.loss_note if status.edit_note else reply.note  # an edit is named only once
-                final_warnings.update(filter(None, [note]))
+                final_warnings.update(filter(None, [with_advised_node(note)]))
                 if wait > 0 and units[-1].state != "ready":
                     break
         except KeyboardInterrupt:
@@ -150,9 +155,10 @@ def stop(
     settings: SettingsOption = None,
     socket: SocketOption = None,
     all_units: Annotated[
-        bool, typer.Option("--all", "-a", help="Stop every unit of this node, engines first.")
+        bool, typer.Option("--all", "-a", help="Stop every unit of the node, engines first.")
     ] = False,
     wait: WaitOption = 60.0,
+    node: NodeOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Stop units in the order given. They stay stopped until they are started again or the host reboots.
@@ -161,9 +167,9 @@ def stop(
     """
     _require_either_unit_or_all(unit, all_units=all_units)
     if not all_units and not more:
-        _control_unit("stop", unit, settings, socket, wait, as_json)
+        _control_unit("stop", unit, settings, socket, wait, as_json, node=node)
         return
-    with connect(settings, socket, any_release=all_units) as client:
+    with connect(settings, socket, any_release=all_units, node=node) as client:
         if more:
             ids = _resolve_unit_ids(client, [unit, *more], wait)
             units = []
@@ -195,6 +201,7 @@ def drain(
             help="Maximum time to wait for its requests.",
         ),
     ] = 60.0,
+    node: NodeOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Turn new requests away from an engine, let the running ones finish, then stop it and report aborted requests.
@@ -203,7 +210,7 @@ def drain(
 
     JSON: as start, and note.
     """
-    with connect(settings, socket) as client:
+    with connect(settings, socket, node=node) as client:
         set_interrupt_notice(
             f"{unit} gets requests again, unless it was drained already and is stopping",
             f"kvtierctl drain {unit}",
@@ -355,6 +362,8 @@ def _print_and_check_units(
     """Prints the units. Exits 1 unless each is in a ``wanted`` state or on standby; an empty set accepts any state."""
     if as_json:
         print_json([message_dict(u) for u in units] if as_list else message_dict(units[0]))
+    elif not units:
+        print_text("the node has no units")
     else:
         for unit in units:
             _print_unit_state(unit)
@@ -370,20 +379,21 @@ def _control_unit(
     wait: float,
     as_json: bool,
     *,
+    node: str | None,
     follows_starts: bool = False,
 ) -> None:
     """Starts or stops one unit and prints its state. Exits with 1 if a wait ends in the wrong state.
 
     First waits for the daemon's first plan. A unit on standby counts as a success.
     """
-    with connect(settings, socket) as client:
+    with connect(settings, socket, node=node) as client:
         _wait_for_first_plan(client, wait)  # waits until the daemon knows its units
         if action == "start":
             _set_start_interrupt_notice(unit)
         else:
             _set_stop_interrupt_notice([unit])
         reply = client.control_unit(unit, f"ACTION_{action.upper()}", wait, follows_starts=follows_starts)
-    final_warnings.update(filter(None, [reply.note]))
+    final_warnings.update(filter(None, [with_advised_node(reply.note)]))
     wanted = {"stopped"} if action == "stop" else {"ready"}
     _print_and_check_units([reply.unit], as_json, wanted=wanted if wait > 0 else set(), as_list=False)
 

@@ -32,6 +32,7 @@ SLOW_CALL_SECONDS = {
     "Promote": 30.0,
     "ClusterStatus": 15.0,
     "Maintenance": 60.0,  # it calls all peers twice
+    "ClusterEngines": 10.0,
     # These three may first quiesce the MetaService.
     "ControlUnit": 60.0,
     "StopAll": 60.0,
@@ -67,12 +68,20 @@ class ControlClient(ClientMethods):
 
     def _call(self, rpc: str, request: Any) -> Any:
         """Calls a unary RPC with its deadline plus the request's wait, and returns the reply. Raises ``KvtierError``."""
+        return self._send(rpc, request, self._deadline_seconds(rpc, request))
+
+    def _deadline_seconds(self, rpc: str, request: Any) -> float:
+        """Returns the RPC's deadline plus the request's wait."""
         seconds = SLOW_CALL_SECONDS.get(rpc, self._call_seconds)
         if isinstance(request, pb.ControlUnitRequest) and request.action == request.ACTION_DRAIN:
             seconds = DRAIN_STOP_SECONDS
         seconds += max(0.0, getattr(request, "wait_seconds", 0.0), getattr(request, "max_wait_seconds", 0.0))
         if getattr(request, "follows_starts", False):
             seconds += LONGEST_WAIT_SECONDS
+        return seconds
+
+    def _send(self, rpc: str, request: Any, seconds: float) -> Any:
+        """Calls a unary RPC with this deadline, and returns the reply. Raises ``KvtierError``."""
         try:
             self._check_release(seconds)
             return getattr(self._stub, rpc)(request, timeout=seconds)

@@ -79,14 +79,19 @@ def grpc_service(handlers: Mapping[str, Handler]) -> grpc.GenericRpcHandler[Any,
     return grpc.method_handlers_generic_handler(SERVICE.full_name, methods)
 
 
+async def call_handler(handler: Handler, request: Message) -> Any:
+    """Calls the handler of a unary RPC with the request's fields, and returns the reply."""
+    reply = handler(**_request_arguments(request))
+    return await reply if inspect.isawaitable(reply) else reply
+
+
 def _method_handler(rpc: str, handler: Handler) -> grpc.RpcMethodHandler[Any, Any]:
     """Wraps a verb as a unary or streaming gRPC handler, in which any exception aborts the call."""
 
     async def handle_unary(request: Message, context: Context) -> Any:
         """Calls the verb with the request's fields, and returns the reply. An exception aborts the call."""
         try:
-            reply = handler(**_request_arguments(request))
-            return await reply if inspect.isawaitable(reply) else reply
+            return await call_handler(handler, request)
         except Exception as error:  # noqa: BLE001 - abort logs it
             await abort(context, error)
 

@@ -7,8 +7,10 @@ from collections.abc import Iterable
 from typing import Any
 
 import grpc
+from google.protobuf.message import DecodeError
+from google.protobuf.message_factory import GetMessageClass
 
-from kvtierd.errors import KvtierError, UsageError
+from kvtierd.errors import ClusterError, KvtierError, UsageError
 
 METADATA_KEY = "kvtierd-error-bin"
 MAX_MESSAGE_BYTES = 8 * 1024 * 1024
@@ -35,9 +37,26 @@ def unpack_error(metadata: Iterable[tuple[str, str | bytes]] | None) -> KvtierEr
         if key == METADATA_KEY:
             text = value.decode() if isinstance(value, bytes) else value
             fields = json.loads(text)
-            kind = UsageError if fields["code"] == "unit.unknown" else KvtierError
-            return kind(fields["message"], why=fields["why"], hint=fields["hint"], code=fields["code"])
+            return restore_error(fields["code"], fields["message"], fields["why"], fields["hint"])
     return None
+
+
+def restore_error(code: str, message: str, why: str, hint: str) -> KvtierError:
+    """Returns a daemon's error in the class that gives its exit code."""
+    kind = UsageError if code == "unit.unknown" else KvtierError
+    return kind(message, why=why, hint=hint, code=code)
+
+
+def parse_message(descriptor: Any, data: bytes) -> Any:
+    """Returns the message of this type that was forwarded as ``data``. Raises ``cluster.malformed``."""
+    try:
+        return GetMessageClass(descriptor).FromString(data)
+    except DecodeError:
+        raise ClusterError(
+            f"a forwarded {descriptor.name} cannot be read",
+            hint="kvtierctl peers shows whether the nodes' versions differ",
+            code="cluster.malformed",
+        ) from None
 
 
 def status_for(error: KvtierError) -> grpc.StatusCode:

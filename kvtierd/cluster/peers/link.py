@@ -20,6 +20,7 @@ from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.events import events_from_wire
 from kvtierd.cluster.peers.facts import ClockOffset, NodeFacts, PoolDrain, ShutdownNotice
+from kvtierd.cluster.peers.forwarding import MAX_REPLY_BYTES, ForwardedCall, call_to_wire
 from kvtierd.cluster.peers.logs import line_from_wire
 from kvtierd.cluster.peers.refusals import RefusalCounter
 from kvtierd.cluster.peers.wire import (
@@ -43,6 +44,7 @@ from kvtierd.errors import ClusterError
 
 MAX_ANSWERS = 16  # to one election message
 HEALTH_CHECK_SECONDS = 3600.0  # a call that fails later queues a new health check
+MAX_QUICK_FORWARDS = 3  # at once, so that they leave streams of the shared connection to an election
 Reply = TypeVar("Reply")
 # The replies that can carry a ``KvtierError``.
 FailableReply = (
@@ -52,6 +54,7 @@ FailableReply = (
     | pb.ChangeHoldersReply
     | pb.DrainPoolReply
     | pb.PeerLogLine
+    | pb.PeerForwardPiece
 )
 
 _SHUTDOWN_TEXTS: dict[str, str] = {
@@ -83,8 +86,8 @@ class HeartbeatReply:
 class PeerLink:
     """Calls to one peer. Every call has a deadline; the channel is opened with the first one.
 
-    All calls share that channel, so ``close`` and a renewed certificate end those under way. ``PeerNetwork``
-    closes its links; other users do not.
+    All calls but forwarded ones that wait share that channel, so ``close`` and a renewed certificate end those under
+    way. ``PeerNetwork`` closes its links; other users do not.
 
     Args:
         node: This node.
@@ -133,6 +136,7 @@ class PeerLink:
         self._max_backoff_seconds = max_backoff_seconds
         self._keepalive_seconds = keepalive_seconds
         self._metadata = ((SENDER_KEY, node),)
+        self._quick_forwards = asyncio.Semaphore(MAX_QUICK_FORWARDS)
 
     @property
     def is_stopped(self) -> bool:
@@ -308,6 +312,64 @@ class PeerLink:
         finally:
             call.cancel()
 
+    async def forward(
+        self, call: ForwardedCall, timeout_seconds: float, *, waits: bool
+    ) -> bytes | ClusterError:
+        """Has the peer run a control call, and returns the serialized reply or the error that the peer has sent.
+
+        Raises ``ClusterError`` if the peer cannot be asked: ``cluster.unsupported`` if its release lacks the call.
+
+        A call that ``waits`` may last an hour. It gets a connection of its own, so that it takes no stream from an
+        election, and outlasts a renewed certificate.
+        """
+        try:
+            async with asyncio.timeout(timeout_seconds):
+                if waits:
+                    async with self._open_channel() as channel:
+                        methods = peers_pb2_grpc.PeersStub(channel)  # type: ignore[no-untyped-call]
+                        return await self._forward_on(methods, call, timeout_seconds)
+                async with self._quick_forwards:
+                    return await self._forward_on(await self._ensure_stub(), call, timeout_seconds)
+        except TimeoutError:
+            # Not the link's problem: the caller has chosen the time, and it may be short.
+            raise ClusterError(
+                f"{self.name} does not answer",
+                why=self.problem or f"no answer within {timeout_seconds:g} s",
+                hint="see kvtierctl peers there and here",
+                code="cluster.unreachable",
+            ) from None
+
+    async def _forward_on(
+        self, methods: Any, call: ForwardedCall, timeout_seconds: float
+    ) -> bytes | ClusterError:
+        """Makes the call of ``forward`` with this stub, and joins the reply's pieces."""
+        request = call_to_wire(call, self._cluster, self._node)
+        # The caller's timeout comes first. This one ends the work on the peer if the cancellation is lost.
+        stream = methods.Forward(request, timeout=timeout_seconds + 1, metadata=self._metadata)
+        reply = bytearray()
+        try:
+            async for piece in stream:
+                if piece.code:
+                    return self._parse_reply(_error_from_reply, piece)
+                reply += piece.data
+                if len(reply) > MAX_REPLY_BYTES:
+                    raise malformed_error(f"a reply of more than {MAX_REPLY_BYTES} bytes")
+        except grpc.aio.AioRpcError as error:
+            if error.code() == grpc.StatusCode.UNIMPLEMENTED:  # no fault of the link
+                raise ClusterError(
+                    f"{self.name} cannot be asked from another node",
+                    why="its kvtierd is older than this one",
+                    hint=f"run the command on {self.name}, or upgrade that node",
+                    code="cluster.unsupported",
+                ) from None
+            raise self._record_failure("Forward", error, timeout_seconds) from None
+        except asyncio.CancelledError:
+            self._raise_if_link_closed()
+            raise
+        finally:
+            stream.cancel()
+        return bytes(reply)
+
     async def report_workers(
         self,
         request: pb.ReportWorkersRequest,
@@ -378,19 +440,22 @@ class PeerLink:
         generation = self._security.generation
         if self._methods is None or generation != self._generation:
             await self.close()  # a channel keeps the certificate that it began with
-            options = channel_options(
-                max_backoff_seconds=self._max_backoff_seconds,
-                keepalive_seconds=self._keepalive_seconds,
-            )
-            try:
-                self._channel = self._security.channel(self.name, options=options)
-            except ClusterError as error:
-                self.problem = error.message
-                self._refusals.record(self.name, "own-certificate", error.message, what="peer not called")
-                raise
+            self._channel = self._open_channel()
             self._methods = peers_pb2_grpc.PeersStub(self._channel)  # type: ignore[no-untyped-call]
             self._generation = generation
         return self._methods
+
+    def _open_channel(self) -> grpc.aio.Channel:
+        """Returns a new channel to the peer. A ``ClusterError`` is recorded as the link's problem and raised again."""
+        options = channel_options(
+            max_backoff_seconds=self._max_backoff_seconds, keepalive_seconds=self._keepalive_seconds
+        )
+        try:
+            return self._security.channel(self.name, options=options)
+        except ClusterError as error:
+            self.problem = error.message
+            self._refusals.record(self.name, "own-certificate", error.message, what="peer not called")
+            raise
 
     async def _call(self, method: str, request: Any, reply: type[Reply], timeout_seconds: float) -> Reply:
         """Makes a unary call, records the outcome on the link, and returns the reply or raises ``ClusterError``."""

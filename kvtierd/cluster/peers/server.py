@@ -25,6 +25,7 @@ from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.cluster.election.messages import AnyMessage, LeaseRefusal, VoteRefusalReason
 from kvtierd.cluster.peers.events import events_to_wire
 from kvtierd.cluster.peers.facts import NodeFacts, PoolDrain
+from kvtierd.cluster.peers.forwarding import ForwardedCall, call_from_wire, error_to_piece, reply_to_pieces
 from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import FailableReply, PeerLink
 from kvtierd.cluster.peers.logs import MAX_LINES, MAX_LOG_STREAMS, ReadLogs, line_to_wire
@@ -100,6 +101,7 @@ class RpcHandlers:
     switchover_step: Callable[[str, int, str, str], Awaitable[None]] | None = None
     events: Callable[[], Sequence[Event]] = tuple
     logs: ReadLogs | None = None
+    forward: Callable[[str, ForwardedCall], Awaitable[bytes]] | None = None
     summary: Callable[[], pb.NodeSummary | None] = lambda: None
     change_holders: Callable[[HolderChange], Awaitable[tuple[str, int]]] | None = None
     report_workers: Callable[[str, pb.ReportWorkersRequest], Awaitable[pb.ReportWorkersReply]] | None = None
@@ -344,6 +346,23 @@ class PeerServer(peers_pb2_grpc.PeersServicer):
                     yield line
         finally:
             self._log_streams -= 1
+
+    async def Forward(self, request: pb.PeerForwardRequest, context: Context) -> None:  # noqa: N802
+        """Runs a control call for the caller and streams the reply; an error is sent as the only message."""
+        peer = await self._admit_master(context, request.sender, request.cluster)
+        if self._handlers.forward is None:
+            await self._refuse_call(context, peer, "no-forwarding", "this node takes no commands from peers")
+        try:
+            call = call_from_wire(request)
+        except ClusterError as error:
+            await self._abort_with_error(context, peer, error)
+        try:
+            reply = await self._handlers.forward(peer, call)
+        except KvtierError as error:
+            await context.write(error_to_piece(error))
+            return
+        for piece in reply_to_pieces(reply):
+            await context.write(piece)
 
     async def ChangeHolders(  # noqa: N802
         self, request: pb.ChangeHoldersRequest, context: Context

@@ -141,9 +141,11 @@ class ClusterVerbs:
     @verb("Switchover")
     @shielded
     async def switchover(
-        self, node: str, wait_seconds: float, max_wait_seconds: float = 0.0
+        self, node: str, wait_seconds: float, max_wait_seconds: float = 0.0, user: str = ""
     ) -> pb.SwitchoverReply:
         """Gives mastership to ``node``, and returns when that node serves. Raises ``ClusterError``.
+
+        ``ForwardingVerbs`` brings the call to the master, and records the ``user``.
 
         The wait ends after ``wait_seconds`` without progress, or after the longer of the two times in all.
         """
@@ -242,13 +244,15 @@ class ClusterVerbs:
         if not membership.is_master:
             raise ClusterError(
                 f"this node is not the master; {membership.master or 'nobody that is known'} is",
-                hint="run kvtierctl switchover there; if that node is lost: kvtierctl promote --force (mode static)",
+                hint="try again when kvtierctl peers shows a master; if it is lost (mode static): kvtierctl promote --force",
                 code="cluster.not-master",
             )
         if to not in peers or peers[to].witness or to == membership.network.node:
             fit = [n for n, p in peers.items() if not p.witness and n != membership.network.node]
             raise ClusterError(
-                f"{to!r} cannot become the master",
+                f"{to} is the master already"
+                if to == membership.network.node
+                else f"{to!r} cannot become the master",
                 hint=f"choose one of: {', '.join(fit)}",
                 code="cluster.no-such-node",
             )
@@ -334,12 +338,12 @@ def _switchover_error(to: str, view: ClusterView | None, note_on_blocks: str) ->
         return ClusterError(
             f"the switchover to {to} failed: {view.master} is the master, epoch {view.epoch}{blocks}",
             why=f"{to} did not take the role in time, or lost it again",
-            hint=f"see kvtierctl events --cluster; to try again, run kvtierctl switchover {to} on {view.master}",
+            hint=f"see kvtierctl events --cluster; to try again, run kvtierctl switchover {to}",
             code="cluster.other-master",
         )
     return ClusterError(
         f"{to} has taken over in epoch {view.epoch}, but does not serve yet{blocks}",
         why=view.tier_progress,
-        hint=f"kvtierctl status on {to} says what it waits for",
+        hint=f"kvtierctl status --node {to} says what it waits for",
         code="cluster.not-serving",
     )

@@ -11,6 +11,8 @@ from kvtierd.cluster.events import ClusterEvents
 from kvtierd.control.event_messages import event_message
 from kvtierd.control.handlers import verb
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.masking import secrets_of
+from kvtierd.daemon.verbs.forwarding import find_link
 from kvtierd.errors import ClusterError, UsageError
 from kvtierd.node.state import Node
 from kvtierd.units.output.client_text import without_client_text
@@ -74,22 +76,16 @@ class LogVerbs:
         unit_id = self._node.resolve_unit_id(unit)
         async with contextlib.aclosing(self._stream_output(unit_id, lines, follow=follow)) as output:
             run = self._node.supervisor.instance(unit_id)
-            secrets = self._secrets_of(unit_id)
+            secrets = secrets_of(self._node, unit_id)
             redact = Redactor(secrets)
             async for line in output:
                 # A stream outlasts restarts, which may bring other secrets.
                 if self._node.supervisor.instance(unit_id) != run:
                     run = self._node.supervisor.instance(unit_id)
-                    secrets |= self._secrets_of(unit_id)
+                    secrets |= secrets_of(self._node, unit_id)
                     redact = Redactor(secrets)
                 for shown in without_client_text([line]):
                     yield await asyncio.to_thread(redact, shown)
-
-    def _secrets_of(self, unit_id: str) -> set[str]:
-        """Returns the secrets in the unit's command and environment, both as planned and as running."""
-        planned = self._node.plan.unit(unit_id) if self._node.plan else None
-        specs = (planned, self._node.supervisor.running_spec(planned)) if planned else ()
-        return {secret for spec in specs for secret in spec.masked_values}
 
     async def _stream_output(self, unit_id: str, lines: int, *, follow: bool) -> AsyncGenerator[str]:
         """Yields the unit's last lines unmasked (``DEFAULT_LINES`` for 0); with ``follow``, new lines too."""
@@ -107,16 +103,10 @@ class LogVerbs:
         self, name: str, unit: str, lines: int, *, follow: bool
     ) -> AsyncGenerator[str]:
         """Yields a unit's output from a peer. An unknown node raises ``ClusterError``, an unknown unit ``UsageError``."""
-        membership = self._node.membership
-        links = membership.network.links if membership.is_clustered else {}
-        if name not in links:
-            names = ", ".join([membership.name or self._node.name, *links])
-            raise ClusterError(
-                f"there is no node {name!r}", hint=f"nodes: {names}", code="cluster.no-such-node"
-            )
+        link = find_link(self._node, name)
         try:
             async with contextlib.aclosing(
-                links[name].stream_logs(unit, lines, PEER_SECONDS, follow=follow)
+                link.stream_logs(unit, lines, PEER_SECONDS, follow=follow)
             ) as output:
                 async for line in output:
                     yield line

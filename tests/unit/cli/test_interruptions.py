@@ -73,5 +73,10 @@ def test_a_verb_that_only_reads_says_nothing(interrupt):
 
 def test_every_long_call_that_changes_something_has_a_case():
     only_for_rollbacks = {"PreviewRollback", "SaveHistory"}  # see test_rollback.py
-    without_a_case = {"ClusterStatus", "FlushEngine", *only_for_rollbacks}  # a flush is a step of verify
+    without_a_case = {
+        "ClusterStatus",
+        "ClusterEngines",
+        "FlushEngine",
+        *only_for_rollbacks,
+    }  # a flush is a step of verify
     assert SLOW_CALL_SECONDS.keys() - {rpc for _, rpc, _ in CASES} == without_a_case

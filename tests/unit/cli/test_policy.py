@@ -84,7 +84,7 @@ def run(capsys, monkeypatch):
 
     def call(client, *arguments):
         for module in (cli, cli_status):
-            monkeypatch.setattr(module, "connect", lambda settings, socket: client)
+            monkeypatch.setattr(module, "connect", lambda settings, socket, node=None: client)
         with pytest.raises(SystemExit) as ended:
             main([str(a) for a in arguments])
         out, err = capsys.readouterr()

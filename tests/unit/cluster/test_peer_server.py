@@ -21,11 +21,12 @@ from kvtierd.cluster.election.messages import EpochAnswer, EpochQuery, LeaseRefu
 from kvtierd.cluster.leadership import ClusterView, LeadershipState
 from kvtierd.cluster.peers import server as module
 from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.forwarding import MAX_REPLY_BYTES, ForwardedCall
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.cluster.peers.wire import MAX_MESSAGE_BYTES, election_to_wire
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.cluster.v1 import peers_pb2_grpc
-from kvtierd.errors import ClusterError
+from kvtierd.errors import ClusterError, UnitError
 from kvtierd.gateway.wire import (
     confirmation_from_wire,
     confirmation_to_wire,
@@ -34,6 +35,7 @@ from kvtierd.gateway.wire import (
 )
 from kvtierd.gateway.workers import Confirmation, EngineEntry, WorkerReport
 from kvtierd.plan.gateway import Worker
+from tests.support.mentions import raises_code
 from tests.support.waiting import PATIENCE_SECONDS, until
 from tests.unit.cluster.certificates_lab import CLUSTER, put, yesterday
 from tests.unit.cluster.peer_lab import free_port, settings
@@ -753,3 +755,66 @@ async def test_the_probes_of_certs_install_and_voters_accept(secure):
     stranger = secure.settings("b", ca=trustme.CA())
     assert "CA" in await asyncio.to_thread(bundle._probe_peer_trust, stranger, peer)
     assert await asyncio.to_thread(voters._is_peer_listening, stranger, peer)
+
+
+# -- forwarded control calls
+
+
+async def answer_forwarded(sender, call):
+    if call.rpc == "Fail":
+        raise UnitError(f"not for {sender}", why="two\nlines", code="unit.failed")
+    return b"x" * int(call.request)
+
+
+@pytest.mark.parametrize("waits", [False, True])
+async def test_a_reply_may_exceed_a_message_but_not_the_limit(tmp_path, waits):
+    async with serving(tmp_path, trustme.CA()) as served:
+        served.network.handlers.forward = answer_forwarded
+        link = served.link_of("b").links["a"]
+
+        async def ask(rpc, size_bytes=0):
+            return await link.forward(ForwardedCall(rpc, b"%d" % size_bytes), PATIENCE_SECONDS, waits=waits)
+
+        assert await ask("Status", 1_000_000) == b"x" * 1_000_000
+        assert await ask("Status", 0) == b""
+        error = await ask("Fail")
+        assert (error.stable_code, error.message) == ("unit.failed", "not for b")
+        with raises_code(ClusterError, "cluster.malformed"):
+            await ask("Status", MAX_REPLY_BYTES + 1)
+
+
+async def test_waiting_calls_leave_the_link_free_and_end_with_their_caller(tmp_path):
+    waiting = []
+
+    async def wait(_sender, call):
+        waiting.append(call)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            waiting.remove(call)
+
+    async with serving(tmp_path, trustme.CA()) as served:
+        served.network.handlers.forward = wait
+        other = served.link_of("b")
+        link = other.links["a"]
+        order = ForwardedCall("ControlUnit", b"")
+        # More than a connection has streams.
+        calls = [asyncio.create_task(link.forward(order, 600, waits=True)) for _ in range(20)]
+        await until(lambda: len(waiting) == 20)
+        assert await other.send_heartbeats(["a"], PATIENCE_SECONDS) == {"a"}
+        for call in calls:
+            call.cancel()
+        await asyncio.gather(*calls, return_exceptions=True)
+        await until(lambda: not waiting)
+        with raises_code(ClusterError, "cluster.unreachable"):
+            await link.forward(order, 0.05, waits=False)
+        assert not link.problem
+
+
+async def test_a_peer_without_the_call_is_named_and_is_no_problem(tmp_path, monkeypatch):
+    monkeypatch.setattr(module.PeerServer, "Forward", peers_pb2_grpc.PeersServicer.Forward)
+    async with serving(tmp_path, trustme.CA()) as served:
+        link = served.link_of("b").links["a"]
+        with raises_code(ClusterError, "cluster.unsupported"):
+            await link.forward(ForwardedCall("Status", b""), PATIENCE_SECONDS, waits=False)
+        assert not link.problem
