@@ -20,6 +20,7 @@ from kvtierd.cli.wait_option import BARE_WAIT, TIMEOUT, WAIT, with_wait_seconds,
 GROUPS = {
     "Every day": {
         "status": ("status:status", "Show tiers, units and problems."),
+        "engines": ("engines:engines", "List all nodes' engines and free cards."),
         "why": ("policy:why", "Explain a unit's state and the policy's decisions."),
         "events": ("events:events", "Show starts, exits, decisions and problems."),
         "logs": ("logs:logs", "Show the output of a unit."),

@@ -7,7 +7,9 @@ EXAMPLES: dict[str, dict[str, str]] = {
     "status": {
         "Check this node": "kvtierctl status",
         "Watch all nodes of the cluster": "kvtierctl status --cluster --watch",
+        "Check host-b from here": "kvtierctl status --node host-b",
     },
+    "engines": {"Find a slow engine or a free card": "kvtierctl engines"},
     "why": {"Find out why the engine qwen3 does not start": "kvtierctl why qwen3"},
     "events": {
         "Show what has happened to the engine qwen3 in the last hour": "kvtierctl events --unit qwen3 --since 1h",
@@ -66,7 +68,7 @@ EXAMPLES: dict[str, dict[str, str]] = {
     },
     "version": {"See whether the daemon runs the installed version": "kvtierctl version"},
     "peers": {"See which node is the master, and whether all nodes answer": "kvtierctl peers"},
-    "switchover": {"On the master, hand over to host-b": "kvtierctl switchover host-b"},
+    "switchover": {"Make host-b the master": "kvtierctl switchover host-b"},
     "promote": {"Take over, once the old master is powered off": "kvtierctl promote --force"},
     "pause": {"Suspend automatic actions during maintenance": "kvtierctl pause --reason 'firmware update'"},
     "resume": {"Allow automatic actions again": "kvtierctl resume"},

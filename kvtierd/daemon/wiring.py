@@ -32,6 +32,8 @@ from kvtierd.daemon.status import StatusCollector
 from kvtierd.daemon.storage import StorageWatch
 from kvtierd.daemon.verbs.cluster import ClusterVerbs
 from kvtierd.daemon.verbs.cluster_status import ClusterStatusVerbs
+from kvtierd.daemon.verbs.engines import EngineVerbs
+from kvtierd.daemon.verbs.forwarding import ForwardingVerbs
 from kvtierd.daemon.verbs.logs import LogVerbs
 from kvtierd.daemon.verbs.maintenance import MaintenanceVerbs
 from kvtierd.daemon.verbs.policy import PolicyVerbs
@@ -293,6 +295,10 @@ class Wiring:
             node, status.read, lambda: observer.snapshot, self._action_counts, self._poll_cluster_overview
         )
         self.handlers = handlers_of(*self._make_verbs(cluster, policy), self.cluster_status)
+        self.handlers |= handlers_of(EngineVerbs(node, observer.build_snapshot))
+        # Last, since its Switchover takes the place of the one that only the master answers.
+        self.forwarding = ForwardingVerbs(node, dict(self.handlers))
+        self.handlers |= handlers_of(self.forwarding)
         self._control_server: ControlServer | None = None
 
     def _make_node(
@@ -495,6 +501,7 @@ class Wiring:
             drain_pool=self.pool.drains.take_step,
             events=node.events.last,
             logs=self.logs.output_for_peers,
+            forward=self.forwarding.answer_peer,
             summary=self.cluster_status.summary,
             change_holders=None if node.witness else self._change_holders,
             report_workers=self.gateway.local.accept_from_peer,
