@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 
-_VERBS_WITH_NODE = frozenset({"status", "why", "logs", "start", "stop", "restart", "drain"})
+_VERBS_WITH_UNIT = frozenset({"logs", "start", "stop", "restart", "drain"})
+_VERBS_WITH_NODE = _VERBS_WITH_UNIT | {"status", "why"}
 _VERBS_FOR_ANY_NODE = frozenset({"switchover", "engines"})
 _COMMAND = re.compile(r"(?<![\w/-])(?P<program>kvtierctl|systemctl|journalctl) (?P<verb>-{0,2}[a-z][\w-]*)")
 # The ways in which a clause says by itself where its command runs.
@@ -23,7 +24,8 @@ def address_commands(text: str, node: str) -> str:
         rest_of_clause = _CLAUSE_END.split(text[command.end() :], maxsplit=1)[0]
         has_place = _PLACE_AFTER.search(rest_of_clause) or _PLACE_BEFORE.search(text, 0, command.start())
         verb = command["verb"] if command["program"] == "kvtierctl" else ""
-        if has_place or verb in _VERBS_FOR_ANY_NODE:
+        only_names_verb = verb in _VERBS_WITH_UNIT and not rest_of_clause  # as the cause of an event does
+        if has_place or only_names_verb or verb in _VERBS_FOR_ANY_NODE:
             return command[0]
         return f"{command[0]} --node {node}" if verb in _VERBS_WITH_NODE else f"(on {node}) {command[0]}"
 

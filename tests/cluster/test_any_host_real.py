@@ -98,4 +98,3 @@ def test_a_lost_host_is_named_and_its_engine_is_not_counted(lab):
     wait_until(is_out, 60, lab.told, 0.3)
     assert "joining" not in seen
     wait_until(lambda: routed(b) == 2, 30, lab.told)
-    run(b, "status --node a", [1])

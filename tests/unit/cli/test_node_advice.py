@@ -15,6 +15,7 @@ from kvtierd.cli.node_advice import address_commands
         ("see journalctl -u kvtierd", "see (on b) journalctl -u kvtierd"),
         ("run kvtierctl status and kvtierctl logs gateway on c", None),
         ("or else kvtierctl start gateway there", None),
+        ("stopping: kvtierctl restart", None),
         ("on c: kvtierctl restart e", None),
         ("see kvtierctl events --cluster; kvtierctl switchover c", None),
         ("kvtierctl: warning: none", None),
