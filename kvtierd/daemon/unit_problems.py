@@ -122,5 +122,5 @@ def partial_stop_problems(views: Sequence[UnitView]) -> list[Problem]:
         return [POOL_UNIT_STOPPED(message, hint=hint, unit=unit) for unit in stopped]
     if engines and all(v.state is UnitState.STOPPED for v in engines) and any(v.started for v in pool):
         message = "every engine is stopped while the pool runs"
-        return [ALL_ENGINES_STOPPED(message, hint="kvtierctl start --all, or stop --all")]
+        return [ALL_ENGINES_STOPPED(message, hint="kvtierctl start --all, or kvtierctl stop --all")]
     return []
