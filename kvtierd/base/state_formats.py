@@ -29,6 +29,11 @@ APPLIED_SETTINGS = StateFormat(
     holds="the settings that the units run with and their last changes, with secrets masked",
     when_lost="apply and why name only later changes",
 )
+REVISIONS = StateFormat(
+    "revisions.json",
+    holds="the cluster's last revisions of the settings, the files that they replaced, and how far the newest is",
+    when_lost="the peers bring the newest revision again; the history of earlier ones is lost on this node",
+)
 HUGEPAGES = StateFormat(
     "hugepages.json",
     holds="how many hugepages kvtierd has added on this host",

@@ -35,6 +35,7 @@ GROUPS = {
         "plan": ("plan:plan", "Show the planned units, files and memory."),
         "apply": ("apply:apply", "Apply the settings and restart changed units."),
         "rollback": ("apply:rollback", "Return to earlier settings that proved good."),
+        "history": ("revisions.verbs:history", "List the cluster's revisions, and who signed them."),
         "reload": ("apply:reload", "Apply the settings without restarts."),
         "conf": ("conf:conf_app", "Check configuration files."),
         "import": ("import_engines:import_engines", "Make settings from a running engine or its script."),
@@ -55,6 +56,7 @@ GROUPS = {
         "maintenance": ("maintenance:maintenance_app", "Mark a host as out, so that it raises no alarm."),
         "voters": ("voters:voters_app", "Change the voters, or recover a lost majority."),
         "join": ("join:join", "Make this host a node, from its bundle."),
+        "revisions": ("revisions.verbs:revisions_app", "Let the CA's key change this host, or not."),
         "certs": ("certs:certs_app", "Manage the nodes' certificates."),
     },
     "Pool": {

@@ -31,6 +31,7 @@ from kvtierd.control.messages import message_dict
 from kvtierd.errors import DaemonUnreachableError, KvtierError, UsageError
 
 if TYPE_CHECKING:
+    from kvtierd.cli.revisions.change import ClusterOptions
     from kvtierd.cli.rollback.own_change import OwnChangeTracker
     from kvtierd.cli.rollback.steps import Rollback
     from kvtierd.control.client import ControlClient
@@ -42,6 +43,24 @@ _DAY_SECONDS = 86400
 _FAILED_VERDICTS = {"bad", "unproven"}
 _WAIT_SECONDS_HELP = "--wait SECONDS also sets --timeout."
 _TIMEOUT_HELP = "Time for all units to become ready. Unless given, it counts from the end of the last start."
+_CLUSTER_PANEL = "For the whole cluster"
+_ClusterOption = Annotated[
+    bool,
+    typer.Option(
+        "--cluster",
+        help="Sign a revision for all hosts; run it in the CA's directory, whose kvtierd.toml it takes.",
+        rich_help_panel=_CLUSTER_PANEL,
+    ),
+]
+_CaOption = Annotated[
+    Path, typer.Option("--ca", metavar="DIR", help="That directory.", rich_help_panel=_CLUSTER_PANEL)
+]
+_ForceOption = Annotated[
+    bool,
+    typer.Option(
+        "--force", help="Drop the hosts' own edits of kvtierd.toml.", rich_help_panel=_CLUSTER_PANEL
+    ),
+]
 RetireOption = Annotated[
     list[str] | None,
     typer.Option(
@@ -86,6 +105,9 @@ def apply(
         float, _wait_option("FACTOR", "Allowed TTFT, as a multiple of before.", 1, 1000)
     ] = 1.5,
     max_hit_rate_drop: Annotated[float, _wait_option("RATE", "Allowed fall of the hit rate.", 0, 1)] = 0.1,
+    cluster: _ClusterOption = False,
+    ca: _CaOption = Path(),
+    force: _ForceOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Apply the settings to this host, restarting the units that changed.
@@ -100,6 +122,9 @@ def apply(
     settings stay in force, unless --rollback takes bad ones back. --rollback takes back only this command's change, and
     nothing once other settings were applied.
 
+    With --cluster one host tries the change first, and the others follow unless its verdict is "bad". The hosts do that
+    and --rollback by themselves, also if this command ends. A name in use that would lose its last engine is refused.
+
     JSON: changed_files, new_units, removed_units, stale_units (restarted now), changed_down_units, cached_blocks ("kept",
     "partly_lost", "lost"), cached_blocks_why, pool_before_bytes, pool_after_bytes, failing_requests,
     changed_settings [{key, old, new}], key_changes, other_engines, halted_restarts,
@@ -108,8 +133,30 @@ def apply(
     verdict ("good", "bad", "unproven", "ready", "unchanged"), why,
     checks [{name, result, detail, before, after, limit, model}], thresholds.
     After a rollback also rollback: what rollback --wait prints, or {error, bad_settings_in_force}.
+    With --cluster: revision, dry_run, changed_settings, hosts [{name, and the fields of a dry run}], left_out [{name, why}].
+    With --wait also verdict, why, checks (each with its node), and after a rollback rollback {verdict, why}.
     """
+    from kvtierd.rollout.verdict.checks import Thresholds
+
     _check_usage(context)
+    wait_limit = _wait_limit(context, timeout)
+    # The arguments are in the order of the fields of ``Thresholds``.
+    limits = Thresholds(
+        timeout,
+        window if wait else 0,
+        warmup,
+        min_requests,
+        max_failure_increase,
+        max_ttft_ratio,
+        max_hit_rate_drop,
+        wait_limit.follows_starts,
+    )
+    if cluster:
+        from kvtierd.cli.revisions.change import apply_to_cluster
+
+        options = _cluster_options(context, limits)
+        apply_to_cluster(dataclasses.replace(options, takes_back=take_back, retired_names=retire or ()))
+        return
     set_interrupt_notice("nothing was changed")
     with connect(settings, socket, needs_settings=True) as client:
         own_change = _prepare_auto_rollback(settings, socket) if take_back else None
@@ -120,20 +167,6 @@ def apply(
                 client, retired_names, may_ask=not yes and is_interactive()
             )
         if wait:
-            from kvtierd.rollout.verdict.checks import Thresholds
-
-            wait_limit = _wait_limit(context, timeout)
-            # The arguments are in the order of the fields of ``Thresholds``.
-            limits = Thresholds(
-                timeout,
-                window,
-                warmup,
-                min_requests,
-                max_failure_increase,
-                max_ttft_ratio,
-                max_hit_rate_drop,
-                wait_limit.follows_starts,
-            )
             report = _apply_and_wait(
                 client, limits, announced_lines, retired_names, own_change, as_json=as_json
             )
@@ -227,6 +260,9 @@ def rollback(
         bool, typer.Option("--wait", help=f"Wait until the units are ready. {_WAIT_SECONDS_HELP}")
     ] = False,
     timeout: Annotated[float, _wait_option("SECONDS", _TIMEOUT_HELP, 1, _DAY_SECONDS)] = WAIT_SECONDS,
+    cluster: _ClusterOption = False,
+    ca: _CaOption = Path(),
+    force: _ForceOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Take back the last change of the settings: restore the files from before it, and apply them.
@@ -237,6 +273,9 @@ def rollback(
     Exit 1 when weights, an image's tag or the voters are left for you to take back, or with --wait when the units do not
     get ready. If the daemon is down, it restores the files and exits with 3.
 
+    With --cluster it signs the settings from before the last revision, or those of revision --to, as a new one, and
+    restores the CA's copy. Its JSON is that of apply --cluster.
+
     JSON: to, changed (false if those settings were in the files and in force), settings_files [{path, action, kept_as}],
     file_differences [{key, old, new}], not_taken_back, and the fields of apply. With --list: in_force (an id, or null if
     those settings have not proved good), entries [{id, at, changes (against the newest)}], newest first.
@@ -245,6 +284,17 @@ def rollback(
     from kvtierd.cli.rollback.store import open_settings_history
 
     _check_usage(context)
+    if cluster:
+        from kvtierd.cli.revisions.change import roll_cluster_back
+        from kvtierd.rollout.verdict.checks import Thresholds
+
+        if show_list or last_good:
+            hint = "kvtierctl history --cluster lists the revisions, and --to returns to any of them"
+            raise UsageError("--list and --last-good are for one host", hint=hint)
+        warn_of_ignored(context, "with --cluster", "state")
+        limits = Thresholds(timeout, 0, 0, 1, 0, 1, 0, _wait_limit(context, timeout).follows_starts)
+        roll_cluster_back(_cluster_options(context, limits), to)
+        return
     if show_list and (to is not None or last_good or wait):
         raise UsageError("--list only lists", hint="leave out --to, --last-good and --wait")
     if to is not None and last_good:
@@ -290,6 +340,20 @@ def _wait_limit(context: typer.Context, timeout_seconds: float) -> WaitLimit:
     return WaitLimit(timeout_seconds, follows_starts=not was_given(context, "timeout"))
 
 
+def _cluster_options(context: typer.Context, limits: Thresholds) -> ClusterOptions:
+    """Returns the options that apply and rollback share."""
+    from kvtierd.cli.revisions.change import ClusterOptions
+
+    warn_of_ignored(context, "with --cluster", "socket")
+    given = context.params
+    return ClusterOptions(
+        settings=given["settings"] and Path(given["settings"]),
+        ca=Path(given["ca"]),
+        limits=limits,
+        **{name: given[name] for name in ("dry_run", "yes", "force", "wait", "as_json")},
+    )
+
+
 def _check_usage(context: typer.Context) -> None:
     """Raises ``UsageError`` for --wait with --dry-run, or for an option of --wait without --wait.
 
@@ -297,6 +361,8 @@ def _check_usage(context: typer.Context) -> None:
     """
     # The keys are the names of the parameters of ``apply``.
     given = context.params
+    if not given["cluster"] and (given["force"] or was_given(context, "ca")):
+        raise UsageError(f"{'--force' if given['force'] else '--ca'} needs --cluster")
     if given["wait"] and given["dry_run"]:
         raise UsageError("--dry-run changes nothing to wait for", hint="leave out --wait or --dry-run")
     for option in context.command.params:

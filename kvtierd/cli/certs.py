@@ -11,6 +11,7 @@ import typer
 
 from kvtierd.base.wording import pluralize
 from kvtierd.cli.common import (
+    CaOption,
     JsonOption,
     SettingsOption,
     load_selected_settings,
@@ -86,7 +87,7 @@ def issue(
     cluster: Annotated[
         str | None, typer.Option(help="The cluster's name; default: from the settings.")
     ] = None,
-    ca: Annotated[Path, typer.Option("--ca", metavar="DIR", help="Where ca.pem and ca.key are.")] = Path(),
+    ca: CaOption = Path(),
     out: Annotated[
         Path | None,
         typer.Option("--output", "--out", metavar="DIR", help="Where to write; default: where ca.pem is."),
@@ -140,7 +141,7 @@ def bundle(
         list[str] | None,
         typer.Argument(metavar="[NAME]...", help="Nodes; default: all peers.", autocompletion=node_names),
     ] = None,
-    ca: Annotated[Path, typer.Option("--ca", metavar="DIR", help="Where ca.pem and ca.key are.")] = Path(),
+    ca: CaOption = Path(),
     trust: Annotated[
         list[Path] | None,
         typer.Option(

@@ -35,6 +35,7 @@ SocketOption = Annotated[
     Path | None,
     typer.Option("--socket", metavar="PATH", help="Control socket; default: from the settings."),
 ]
+CaOption = Annotated[Path, typer.Option("--ca", metavar="DIR", help="Where ca.pem and ca.key are.")]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON with documented fields.")]
 
 # Options given before the verb; the verb's own win.

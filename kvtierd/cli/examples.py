@@ -40,11 +40,21 @@ EXAMPLES: dict[str, dict[str, str]] = {
     "apply": {
         "Show what the edited settings would restart": "kvtierctl apply --dry-run",
         "Apply them, and take them back if they prove bad": "kvtierctl apply --wait --rollback",
+        "Do that on all hosts, from the CA's directory": "kvtierctl apply --cluster --wait --rollback",
     },
     "rollback": {
         "Take back the last change": "kvtierctl rollback --wait",
         "List the settings that you can return to": "kvtierctl rollback --list",
+        "Take the cluster's last revision back, from the CA's directory": "kvtierctl rollback --cluster --wait",
     },
+    "history": {
+        "See on any node who has changed what": "kvtierctl history",
+        "The same from the CA's directory": "kvtierctl history --cluster",
+    },
+    "revisions allow": {
+        "Let apply --cluster change this host, after an upgrade": "kvtierctl revisions allow"
+    },
+    "revisions deny": {"Keep this host's settings as they are": "kvtierctl revisions deny"},
     "reload": {"Take the edited settings now, and restart the changed units later": "kvtierctl reload"},
     "conf check": {
         "Check the settings after an edit": "kvtierctl conf check /etc/kvtierd/kvtierd.toml",

@@ -26,9 +26,11 @@ from kvtierd.cli.common import (
     warn_of_ignored,
 )
 from kvtierd.cli.interruption import set_interrupt_notice
+from kvtierd.cli.revisions.verbs import ALLOWED_TEXT
 from kvtierd.cluster.certificates.bundle import NodeBundle
 from kvtierd.errors import ClusterError, HostError
 from kvtierd.host.view import SystemRunner
+from kvtierd.revisions.main_file import allow_revisions, deny_revisions
 from kvtierd.settings import Settings, load_settings
 from kvtierd.settings.load import check_drop_in, check_settings
 from kvtierd.settings.sources import DROP_IN_DIRECTORY, drop_ins
@@ -50,6 +52,12 @@ def join(
         ),
     ] = False,
     start: Annotated[bool, typer.Option(help="Enable and start kvtierd.service afterwards.")] = True,
+    revisions: Annotated[
+        bool,
+        typer.Option(
+            help="Let kvtierctl apply --cluster change this host, which makes the CA's key root here."
+        ),
+    ] = True,
     settings: SettingsOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -58,7 +66,7 @@ def join(
     Settings, key and certificates that it replaces are kept as FILE.before-join. Drop-ins of this host stay, unless
     the bundle has one of the same name and --force is given. With --settings nothing is started.
 
-    JSON: cluster, node, settings, saved, trusted_by (the peers that answered), started.
+    JSON: cluster, node, settings, saved, trusted_by (the peers that answered), revisions (they are allowed), started.
     """
     bundle = NodeBundle.read(file)
     target = settings_path(settings)[0].absolute()
@@ -89,6 +97,10 @@ def join(
     private = {f"{DROP_IN_DIRECTORY}/{name}" if name else target.name for name in bundle.private}
     for name, text in files.items():
         _write_if_changed(target.parent / name, text, private=name in private)
+    if revisions:
+        allow_revisions(target)
+    else:
+        deny_revisions(target)
     # kvtierd.service reads only the default settings file.
     started = start and target == DEFAULT_SETTINGS
     if start and not started:
@@ -104,6 +116,7 @@ def join(
                 "settings": str(target),
                 "saved": saved,
                 "trusted_by": trusted_by,
+                "revisions": revisions,
                 "started": started,
             }
         )
@@ -120,6 +133,7 @@ def join(
         f"{', '.join(trusted_by)} would accept its certificate"
         if trusted_by
         else "no other node answers yet",
+        *([f"{ALLOWED_TEXT}; kvtierctl revisions deny ends that"] if revisions else []),
         next_step,
     )
 

@@ -33,7 +33,7 @@ from kvtierd.cluster.election.messages import HeldLease
 from kvtierd.cluster.etcd.announcer import MasterAnnouncer
 from kvtierd.cluster.etcd.coordinator import make_etcd_coordinator
 from kvtierd.cluster.leadership import Coordinator
-from kvtierd.cluster.peers.facts import DIGEST_MARK, NodeFacts
+from kvtierd.cluster.peers.facts import DIGEST_MARK, UNSHARED_SETTING, NodeFacts
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.cluster.peers.server import RpcHandlers
 from kvtierd.errors import KvtierError
@@ -225,6 +225,13 @@ def make_node_facts(plan: NodePlan | None, settings: Settings) -> NodeFacts:
         max_rank_bytes=plan.pool.ceilings.rank_bytes,
         protocol=plan.pool.protocol,
     )
+
+
+def find_changed_shared_settings(old: Settings, new: Settings) -> list[str]:
+    """Returns the changed settings that must be equal on all nodes at every moment. The list of peers need not be."""
+    before, after = (_flatten_settings(_shared_settings(settings)) for settings in (old, new))
+    changed = {key for key in before.keys() | after.keys() if before.get(key) != after.get(key)}
+    return sorted(changed - {"[cluster] peers", UNSHARED_SETTING})
 
 
 def _json_digest(value: object) -> str:

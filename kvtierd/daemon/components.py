@@ -238,6 +238,16 @@ def _components_with_steps(parts: Wiring) -> list[Component]:
             problems=parts.stale_weights.problems,
             cancel=parts.stale_weights.job.cancel,
         ),
+        Component(
+            name="revisions",
+            step=lambda _: parts.revisions.run_round(),
+            step_without_plan=parts.revisions.run_round,
+            topic=Topic.PLAN,
+            problems=parts.revisions.problems,
+            notes=parts.revisions.notes,
+            change_notes=parts.revisions.change_notes,
+            cancel=parts.revisions.cancel,
+        ),
         # From here on after the components that queue restarts, so that these can begin in the same round.
         Component(
             name="pending-changes",

@@ -90,6 +90,7 @@ from kvtierd.pool.joining import JoinWait
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.monitor import PoolMonitor
 from kvtierd.pool.ssd.monitor import SsdMonitor
+from kvtierd.revisions.service import RevisionService
 from kvtierd.rollout.attempts import AttemptTracker
 from kvtierd.rollout.client_verdicts import ClientVerdicts
 from kvtierd.rollout.edited_options import EditedOptions
@@ -284,6 +285,9 @@ class Wiring:
             ),
             self.settings_recorder,
         )
+        self.revisions = RevisionService(
+            node, applier, self.judge, self._apply_revision, traffic.names_in_use
+        )
         cluster = ClusterVerbs(node, pool, mastership, self.switchover)
         self.maintenance = MaintenanceVerbs(node, gateway.local)
         self.logs = LogVerbs(node, cluster.events)
@@ -359,7 +363,7 @@ class Wiring:
         verdict = VerdictVerbs(
             self.node, self.judge, self.settings_recorder, self.applier.preview, units.reload
         )
-        return units, cluster, policy, history, verdict, self.logs, self.maintenance
+        return units, cluster, policy, history, verdict, self.logs, self.maintenance, self.revisions
 
     # -- the control socket
 
@@ -401,6 +405,10 @@ class Wiring:
         if self.node.witness and (pending := self.node.membership.pending_change):
             reply.notes.append(pending.text)
         return reply
+
+    async def _apply_revision(self, retired_names: Sequence[str]) -> pb.ReloadReply:
+        self.traffic.retire(retired_names)
+        return await self.reload(True)
 
     def _preview_moves(self, settings: Settings, plan: NodePlan) -> tuple[dict[str, str], list[str]]:
         """Returns the deadlocks and the order of the engines that would move onto each other's ports or devices."""
@@ -506,6 +514,7 @@ class Wiring:
             change_holders=None if node.witness else self._change_holders,
             report_workers=self.gateway.local.accept_from_peer,
             report_accesses=self.curve.accept_peer_sample,
+            revisions=self.revisions.handlers,
         )
         meta = node.view(META_ID)
         meta_runs = meta is not None and meta.pid is not None

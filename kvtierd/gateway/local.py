@@ -324,7 +324,9 @@ class LocalGateway:
             self._counted_silent = self.silent_nodes()
             # A worker's id begins with its node's name.
             serving = {name for name in in_flight if name.partition("/")[0] not in self._counted_silent}
-            self._last_answer = Confirmation(in_flight, counts=count_engines(self.counted_reports().values(), serving))
+            self._last_answer = Confirmation(
+                in_flight, counts=count_engines(self.counted_reports().values(), serving)
+            )
         except KvtierError as error:
             self._last_answer = Confirmation(problem=error.message_with_reason())
         else:

@@ -217,13 +217,18 @@ class SettingsApplier:
 
         ``copies`` are read in place of the settings files.
         """
+        reply, _ = await self.preview_plan(copies)
+        return reply
+
+    async def preview_plan(self, copies: tuple[FileCopy, ...]) -> tuple[pb.ReloadReply, CandidatePlan | None]:
+        """Returns the reply of ``preview``, and the plan that it describes; a witness has none."""
         async with self._reload_lock:
             plugins = await asyncio.to_thread(self.node.access.load_plugins)
             settings, _ = await self._read_settings(copies)
             if await self._is_still_witness(settings):
                 await self._entry.check_change(settings, None)
                 changed = diff_settings(self.node.settings, settings)
-                return pb.ReloadReply(changed_settings=setting_messages(changed), dry_run=True)
+                return pb.ReloadReply(changed_settings=setting_messages(changed), dry_run=True), None
             new = await self._planner.make(settings, plugins, None, restart_changed=True)
             new = await self._with_gateway_change(await self._with_extra_restarts(new))
             await self._check_candidate(new, restart_changed=True)
@@ -233,7 +238,7 @@ class SettingsApplier:
         if not copies:
             raise_if_only_invalid_keys(new.gateway, reply)
         await self._changes.add_halted_restarts(new, reply)
-        return reply
+        return reply, new
 
     async def _is_still_witness(self, settings: Settings) -> bool:
         return self.node.witness and await asyncio.to_thread(is_witness, settings)

@@ -47,13 +47,15 @@ def load_and_copy(main_file: Path) -> tuple[Settings, tuple[FileCopy, ...]]:
     There are no copies if a file cannot be copied, such as a pipe. Raises ``InvalidSettingsError``.
     """
     try:
-        copies = (
-            _read_file_copy(main_file, ""),
-            *(_read_file_copy(path, path.name) for path in drop_ins(main_file)),
-        )
+        copies = copy_settings_files(main_file)
     except OSError:
         return load_settings(main_file), ()  # it explains what is wrong with the file
     return load_copies(main_file, copies), copies
+
+
+def copy_settings_files(main_file: Path) -> tuple[FileCopy, ...]:
+    """Returns copies of the main file and then its drop-ins. Raises ``OSError``."""
+    return _read_file_copy(main_file, ""), *(_read_file_copy(path, path.name) for path in drop_ins(main_file))
 
 
 def load_copies(main_file: Path, copies: Iterable[FileCopy]) -> Settings:

@@ -371,7 +371,7 @@ class TrafficMonitor:
         Args:
             served_names: By unit, the names of the new plan's engines.
         """
-        in_use = self._names_in_use()
+        in_use = self.names_in_use()
         lost = set()
         for source in self._engines.values():
             name = source.model
@@ -383,7 +383,7 @@ class TrafficMonitor:
                 lost.add(name)
         return sorted(lost)
 
-    def _names_in_use(self) -> set[str]:
+    def names_in_use(self) -> set[str]:
         """Returns the models with ``MIN_REQUESTS_IN_USE`` in the last minute at one source, not counting refusals."""
         sources = [self.engine_figures(), *self._gateway.traffic().values()]
         rows = [row for traffic in sources for row in traffic.models]

@@ -1,11 +1,12 @@
 """A small certificate authority: creates the CA, issues node certificates and describes certificates.
 
-Only kvtierctl imports this; the daemon checks its certificate with ``validation``, which does not need
-``cryptography``. All private keys are RSA 3072, the only kind that MemCache's own TLS is sure to accept.
+The daemon imports this only for a revision's signature, and checks its certificate with ``validation``, which does
+not need ``cryptography``. All stored private keys are RSA 3072, the only kind that MemCache's own TLS is sure to accept.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import datetime
 import ipaddress
@@ -15,16 +16,17 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvtierd.base.files import write_atomic
-from kvtierd.endpoint.peers.names import certificate_names, matches_node
+from kvtierd.endpoint.peers.names import certificate_names, matches_node, operator_name
 from kvtierd.errors import ClusterError
 
 KEY_BITS = 3072
 NODE_DAYS = 825
 CA_DAYS = 3650
+OPERATOR_DAYS = 30  # longer than any wait of the command that holds the key
 MAX_DAYS = 36500
 CA_CERTIFICATE = "ca.pem"
 CA_KEY = "ca.key"
@@ -32,6 +34,7 @@ CA_KEY = "ca.key"
 BACKDATE = datetime.timedelta(minutes=10)
 _MAX_BYTES = 1024 * 1024
 _ORGANIZATION = "kvtierd"
+_SIGNATURE_PADDING = padding.PSS(padding.MGF1(hashes.SHA256()), padding.PSS.DIGEST_LENGTH)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -142,6 +145,27 @@ class CertificateAuthority:
             shortened=until < asked_until,
         )
 
+    def issue_to_operator(self, cluster: str) -> IssuedCertificate:
+        """Returns a client certificate with which one run of kvtierctl calls the nodes. Its key is never stored."""
+        began = _utc_now()
+        key = ec.generate_private_key(ec.SECP256R1())  # an RSA key takes up to a second
+        until = began + datetime.timedelta(days=OPERATOR_DAYS)
+        subject = _distinguished_name("kvtierctl")
+        certificate = (
+            _make_certificate_builder(subject, self.certificate.subject, key, began - BACKDATE, until)
+            .add_extension(
+                x509.SubjectAlternativeName([x509.DNSName(operator_name(cluster))]), critical=False
+            )
+            .add_extension(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.CLIENT_AUTH]), critical=False)
+            .sign(self._key, hashes.SHA256())
+        )
+        pem = _certificate_to_pem(certificate)
+        return IssuedCertificate(certificate, pem, _private_key_to_pem(key), shortened=False)
+
+    def sign(self, data: bytes) -> bytes:
+        """Returns the signature that ``verify_signature`` checks."""
+        return self._key.sign(data, _SIGNATURE_PADDING, hashes.SHA256())
+
     def check_issued_to_node(self, file: Path, node: str, cluster: str) -> None:
         """Raises ``ClusterError`` (``certs.exists``) unless this CA issued the file's certificate to this node."""
         # ``read_certificates`` never returns an empty list. In a chain the node's own certificate comes first.
@@ -157,6 +181,17 @@ class CertificateAuthority:
             hint="nothing was written; move it away, or make a new one in its place with --force",
             code="certs.exists",
         )
+
+
+def verify_signature(ca_file: Path, data: bytes, signature: bytes) -> bool:
+    """Returns whether a CA of this file has signed the data. Raises ``ClusterError`` (``certs.unreadable``)."""
+    for certificate in filter(_is_authority, read_certificates(ca_file)):
+        key = certificate.public_key()
+        if isinstance(key, rsa.RSAPublicKey):
+            with contextlib.suppress(InvalidSignature):
+                key.verify(signature, data, _SIGNATURE_PADDING, hashes.SHA256())
+                return True
+    return False
 
 
 def make_authority(
@@ -333,7 +368,7 @@ def _distinguished_name(common_name: str) -> x509.Name:
 def _make_certificate_builder(
     subject: x509.Name,
     issuer: x509.Name,
-    key: rsa.RSAPrivateKey,
+    key: rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey,
     begins: datetime.datetime,
     ends: datetime.datetime,
 ) -> x509.CertificateBuilder:
@@ -391,7 +426,7 @@ def _certificate_to_pem(certificate: x509.Certificate) -> bytes:
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
-def _private_key_to_pem(key: rsa.RSAPrivateKey) -> bytes:
+def _private_key_to_pem(key: rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey) -> bytes:
     """Returns the key as unencrypted PKCS #8."""
     return key.private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()

@@ -102,7 +102,7 @@ class NodeBundle(BaseModel):
         if node.get("name", self.node) != self.node or node.get("address", address) != address:
             return []
         texts = {name: text for name, text in texts.items() if name not in left_out}
-        self.private = tuple(name for name in texts if not _can_operators_read(sources[name]))
+        self.private = tuple(name for name in texts if not can_operators_read(sources[name]))
         self.settings = texts.pop("")
         self.drop_ins = texts
         return left_out
@@ -195,7 +195,7 @@ class NodeBundle(BaseModel):
             yield tls
 
 
-def _can_operators_read(file: Path) -> bool:
+def can_operators_read(file: Path) -> bool:
     """Returns whether the file's mode lets the group kvtierd read it, as its group or as other users."""
     status = file.stat()
     permission = stat.S_IRGRP if status.st_gid == find_operators_gid() else stat.S_IROTH

@@ -23,7 +23,7 @@ from kvtierd.cluster.certificates.validation import (
     read_own_certificate,
     validity_problems,
 )
-from kvtierd.endpoint.peers.names import certificate_names, matches_node
+from kvtierd.endpoint.peers.names import certificate_names, matches_node, operator_name
 from kvtierd.errors import ClusterError, EndpointError, KvtierError
 from kvtierd.settings.cluster import ClusterSettings, TlsSettings
 
@@ -164,11 +164,8 @@ class PeerTls:
             if not claimed:
                 raise ClusterError("the caller does not say who it is", code="cluster.no-certificate")
             return claimed
-        names = _decode_ascii(auth_context.get("peer_dns", ()))
-        # A resumed session does not verify the certificate again.
-        resumed = "true" in _decode_ascii(auth_context.get("ssl_session_reused", ()))
-        has_certificate = bool(_decode_ascii(auth_context.get("x509_pem_cert", ())))
-        if resumed or not has_certificate:
+        names = _verified_names(auth_context)
+        if names is None:
             raise ClusterError("the caller has shown no certificate", code="cluster.no-certificate")
         if claimed and matches_node(names, claimed, self.cluster.name):
             return claimed  # fast path: this runs for every call
@@ -183,6 +180,10 @@ class PeerTls:
         if len(known_by) != 1:
             raise _not_listed_error(shown)
         return known_by[0]
+
+    def is_operator(self, auth_context: Mapping[str, Iterable[bytes]]) -> bool:
+        """Returns whether the caller has the certificate that kvtierctl makes for itself; never without TLS."""
+        return operator_name(self.cluster.name) in (_verified_names(auth_context) or ())
 
     # -- internals
 
@@ -301,6 +302,14 @@ def _stat_tls_files(tls: TlsSettings) -> object:
         ]
     except OSError:
         return None
+
+
+def _verified_names(auth_context: Mapping[str, Iterable[bytes]]) -> list[str] | None:
+    """Returns the DNS names in the caller's certificate; ``None`` if this handshake has verified none."""
+    # A resumed session does not verify the certificate again.
+    resumed = "true" in _decode_ascii(auth_context.get("ssl_session_reused", ()))
+    has_certificate = bool(_decode_ascii(auth_context.get("x509_pem_cert", ())))
+    return _decode_ascii(auth_context.get("peer_dns", ())) if has_certificate and not resumed else None
 
 
 def _decode_ascii(values: Iterable[bytes]) -> list[str]:

@@ -55,6 +55,7 @@ FailableReply = (
     | pb.DrainPoolReply
     | pb.PeerLogLine
     | pb.PeerForwardPiece
+    | pb.RevisionReply
 )
 
 _SHUTDOWN_TEXTS: dict[str, str] = {
@@ -245,6 +246,22 @@ class PeerLink:
         reply = await self._call("DrainPool", request, pb.DrainPoolReply, timeout_seconds)
         if reply.code:
             raise _error_from_reply(reply)
+
+    async def exchange_revision(self, body: bytes, timeout_seconds: float) -> bytes:
+        """Sends this node's offer and returns the peer's. Raises ``ClusterError``.
+
+        A failure is not recorded as the link's problem: all else works with a peer that does not know the call.
+        """
+        request = pb.RevisionRequest(cluster=self._cluster, sender=self._node, body=body)
+        methods = await self._ensure_stub()
+        try:
+            reply = await methods.ExchangeRevision(request, timeout=timeout_seconds, metadata=self._metadata)
+        except grpc.aio.AioRpcError as error:
+            raise describe_failed_revision_call(self.name, error, timeout_seconds) from None
+        except asyncio.CancelledError:
+            self._raise_if_link_closed()
+            raise
+        return body_of(reply)
 
     async def change_holders(
         self,
@@ -594,6 +611,25 @@ def _error_from_reply(reply: FailableReply) -> ClusterError:
         hint=validate_text("hint", reply.hint),
         code=validate_text("code", reply.code or "cluster.refused"),
     )
+
+
+def body_of(reply: pb.RevisionReply) -> bytes:
+    """Returns the reply's body, or raises the ``ClusterError`` that it carries."""
+    if reply.code:
+        raise _error_from_reply(reply)
+    return reply.body
+
+
+def describe_failed_revision_call(
+    peer: str, error: grpc.aio.AioRpcError, timeout_seconds: float
+) -> ClusterError:
+    """Returns the error of a call about revisions, which 0.6.0 does not know."""
+    if error.code() == grpc.StatusCode.UNIMPLEMENTED:
+        return ClusterError(
+            "its kvtierd is too old for revisions", hint="upgrade it", code="revision.unsupported"
+        )
+    code, _, why = classify_rpc_error(error, timeout_seconds)
+    return ClusterError(why, hint=f"see kvtierctl peers on {peer}", code=code)
 
 
 def _offer_from_wire(wire: pb.View) -> OfferedView:

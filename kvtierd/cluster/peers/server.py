@@ -90,6 +90,15 @@ class HolderChange:
     resize_unit: str = ""
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class RevisionHandlers:
+    """Each takes a request's body and returns the reply's. ``exchange`` also gets the peer, or ``None`` for kvtierctl."""
+
+    exchange: Callable[[str | None, bytes], Awaitable[bytes]]
+    preview: Callable[[bytes], Awaitable[bytes]]
+    history: Callable[[bytes], Awaitable[bytes]]
+
+
 @dataclasses.dataclass(slots=True)
 class RpcHandlers:
     """The callbacks behind the RPCs. An RPC whose handler is ``None`` in this mode is refused."""
@@ -107,6 +116,7 @@ class RpcHandlers:
     report_workers: Callable[[str, pb.ReportWorkersRequest], Awaitable[pb.ReportWorkersReply]] | None = None
     report_accesses: Callable[[pb.ReportAccessesRequest], int] = lambda request: request.level
     drain_pool: Callable[[str, PoolDrain], Awaitable[None]] | None = None
+    revisions: RevisionHandlers | None = None
 
 
 class _TokenBucket:
@@ -417,6 +427,38 @@ class PeerServer(peers_pb2_grpc.PeersServicer):
         except ClusterError as error:
             await self._abort_with_error(context, peer, error)
 
+    async def ExchangeRevision(  # noqa: N802
+        self, request: pb.RevisionRequest, context: Context
+    ) -> pb.RevisionReply:
+        if request.sender:
+            peer = await self._admit_caller(context, request.sender, request.cluster)
+        else:
+            peer = None
+            await self._admit_operator(context)
+        return await self._answer_about_revisions(lambda handlers: handlers.exchange(peer, request.body))
+
+    async def PreviewRevision(  # noqa: N802
+        self, request: pb.RevisionRequest, context: Context
+    ) -> pb.RevisionReply:
+        await self._admit_operator(context)
+        return await self._answer_about_revisions(lambda handlers: handlers.preview(request.body))
+
+    async def RevisionHistory(  # noqa: N802
+        self, request: pb.RevisionRequest, context: Context
+    ) -> pb.RevisionReply:
+        await self._admit_operator(context)
+        return await self._answer_about_revisions(lambda handlers: handlers.history(request.body))
+
+    async def _answer_about_revisions(
+        self, answer: Callable[[RevisionHandlers], Awaitable[bytes]]
+    ) -> pb.RevisionReply:
+        try:
+            if self._handlers.revisions is None:
+                raise ClusterError("that node takes no revisions", code="revision.unsupported")
+            return pb.RevisionReply(body=await answer(self._handlers.revisions))
+        except KvtierError as error:
+            return _error_reply(pb.RevisionReply, error)
+
     async def WatchView(self, request: pb.WatchRequest, context: Context) -> None:  # noqa: N802
         """Streams the cached view at once, after each change and periodically.
 
@@ -491,6 +533,13 @@ class PeerServer(peers_pb2_grpc.PeersServicer):
             )
         self._links[peer].record_contact()
         return peer
+
+    async def _admit_operator(self, context: Context) -> None:
+        """Records a refusal and aborts the call unless the caller has shown the certificate that kvtierctl makes."""
+        self.handshakes.record_call(context.peer())
+        if not self._security.is_operator(context.auth_context()):
+            why = f"the caller is no kvtierctl with the CA's key of cluster {self._cluster}"
+            await self._refuse_call(context, _strip_port(context.peer()), "not-the-operator", why)
 
     async def _admit_master(self, context: Context, claimed: str, cluster: str) -> str:
         """Admits a caller that moves the master or changes units, which a peer of too old a release may not do.

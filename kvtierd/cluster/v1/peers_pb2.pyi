@@ -6,6 +6,30 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class RevisionRequest(_message.Message):
+    __slots__ = ("cluster", "sender", "body")
+    CLUSTER_FIELD_NUMBER: _ClassVar[int]
+    SENDER_FIELD_NUMBER: _ClassVar[int]
+    BODY_FIELD_NUMBER: _ClassVar[int]
+    cluster: str
+    sender: str
+    body: bytes
+    def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., body: _Optional[bytes] = ...) -> None: ...
+
+class RevisionReply(_message.Message):
+    __slots__ = ("code", "problem", "why", "hint", "body")
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    WHY_FIELD_NUMBER: _ClassVar[int]
+    HINT_FIELD_NUMBER: _ClassVar[int]
+    BODY_FIELD_NUMBER: _ClassVar[int]
+    code: str
+    problem: str
+    why: str
+    hint: str
+    body: bytes
+    def __init__(self, code: _Optional[str] = ..., problem: _Optional[str] = ..., why: _Optional[str] = ..., hint: _Optional[str] = ..., body: _Optional[bytes] = ...) -> None: ...
+
 class ElectionMessage(_message.Message):
     __slots__ = ("cluster", "digest", "sender", "epoch", "number", "probe", "willing", "request", "grant", "refusal", "release", "epoch_query", "epoch_answer")
     class Probe(_message.Message):

@@ -99,6 +99,21 @@ class PeersStub:
                 request_serializer=kvtierd_dot_v1_dot_peers__pb2.ReportAccessesRequest.SerializeToString,
                 response_deserializer=kvtierd_dot_v1_dot_peers__pb2.ReportAccessesReply.FromString,
                 _registered_method=True)
+        self.ExchangeRevision = channel.unary_unary(
+                '/kvtierd.v1.Peers/ExchangeRevision',
+                request_serializer=kvtierd_dot_v1_dot_peers__pb2.RevisionRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_peers__pb2.RevisionReply.FromString,
+                _registered_method=True)
+        self.PreviewRevision = channel.unary_unary(
+                '/kvtierd.v1.Peers/PreviewRevision',
+                request_serializer=kvtierd_dot_v1_dot_peers__pb2.RevisionRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_peers__pb2.RevisionReply.FromString,
+                _registered_method=True)
+        self.RevisionHistory = channel.unary_unary(
+                '/kvtierd.v1.Peers/RevisionHistory',
+                request_serializer=kvtierd_dot_v1_dot_peers__pb2.RevisionRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_peers__pb2.RevisionReply.FromString,
+                _registered_method=True)
 
 
 class PeersServicer:
@@ -195,6 +210,27 @@ class PeersServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ExchangeRevision(self, request, context):
+        """Two nodes, or kvtierctl and a node, tell each other their newest revision of the settings, and how far it has come.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def PreviewRevision(self, request, context):
+        """For kvtierctl only: what a signed draft would change on the node.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RevisionHistory(self, request, context):
+        """For kvtierctl only: the revisions that the node keeps.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_PeersServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -262,6 +298,21 @@ def add_PeersServicer_to_server(servicer, server):
                     servicer.ReportAccesses,
                     request_deserializer=kvtierd_dot_v1_dot_peers__pb2.ReportAccessesRequest.FromString,
                     response_serializer=kvtierd_dot_v1_dot_peers__pb2.ReportAccessesReply.SerializeToString,
+            ),
+            'ExchangeRevision': grpc.unary_unary_rpc_method_handler(
+                    servicer.ExchangeRevision,
+                    request_deserializer=kvtierd_dot_v1_dot_peers__pb2.RevisionRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_peers__pb2.RevisionReply.SerializeToString,
+            ),
+            'PreviewRevision': grpc.unary_unary_rpc_method_handler(
+                    servicer.PreviewRevision,
+                    request_deserializer=kvtierd_dot_v1_dot_peers__pb2.RevisionRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_peers__pb2.RevisionReply.SerializeToString,
+            ),
+            'RevisionHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.RevisionHistory,
+                    request_deserializer=kvtierd_dot_v1_dot_peers__pb2.RevisionRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_peers__pb2.RevisionReply.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -615,6 +666,87 @@ class Peers:
             '/kvtierd.v1.Peers/ReportAccesses',
             kvtierd_dot_v1_dot_peers__pb2.ReportAccessesRequest.SerializeToString,
             kvtierd_dot_v1_dot_peers__pb2.ReportAccessesReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ExchangeRevision(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtierd.v1.Peers/ExchangeRevision',
+            kvtierd_dot_v1_dot_peers__pb2.RevisionRequest.SerializeToString,
+            kvtierd_dot_v1_dot_peers__pb2.RevisionReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PreviewRevision(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtierd.v1.Peers/PreviewRevision',
+            kvtierd_dot_v1_dot_peers__pb2.RevisionRequest.SerializeToString,
+            kvtierd_dot_v1_dot_peers__pb2.RevisionReply.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RevisionHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtierd.v1.Peers/RevisionHistory',
+            kvtierd_dot_v1_dot_peers__pb2.RevisionRequest.SerializeToString,
+            kvtierd_dot_v1_dot_peers__pb2.RevisionReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -104,6 +104,9 @@ class ClientMethods:
     def pictures(self) -> Iterator[pb.Picture]:
         return self._stream("Pictures", pb.PicturesRequest())
 
+    def revisions(self) -> pb.RevisionsReply:
+        return self._call("Revisions", pb.RevisionsRequest())
+
     def plugins(self) -> pb.PluginsReply:
         return self._call("Plugins", pb.PluginsRequest())
 

@@ -87,6 +87,16 @@ class WhyReply(_message.Message):
     ways_out: _containers.RepeatedScalarFieldContainer[str]
     def __init__(self, unit: _Optional[str] = ..., rules: _Optional[_Iterable[_Union[Explanation, _Mapping]]] = ..., actions: _Optional[_Iterable[_Union[ActionEntry, _Mapping]]] = ..., events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., restarts: _Optional[_Iterable[str]] = ..., workers: _Optional[_Iterable[_Union[GatewayWorker, _Mapping]]] = ..., settings_changes: _Optional[_Iterable[_Union[SettingsChange, _Mapping]]] = ..., ways_out: _Optional[_Iterable[str]] = ...) -> None: ...
 
+class RevisionsRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class RevisionsReply(_message.Message):
+    __slots__ = ("history_json",)
+    HISTORY_JSON_FIELD_NUMBER: _ClassVar[int]
+    history_json: str
+    def __init__(self, history_json: _Optional[str] = ...) -> None: ...
+
 class PolicyRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...

@@ -179,6 +179,11 @@ class ControlStub:
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.PicturesRequest.SerializeToString,
                 response_deserializer=kvtierd_dot_v1_dot_control__pb2.Picture.FromString,
                 _registered_method=True)
+        self.Revisions = channel.unary_unary(
+                '/kvtierd.v1.Control/Revisions',
+                request_serializer=kvtierd_dot_v1_dot_control__pb2.RevisionsRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_control__pb2.RevisionsReply.FromString,
+                _registered_method=True)
         self.Plugins = channel.unary_unary(
                 '/kvtierd.v1.Control/Plugins',
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.PluginsRequest.SerializeToString,
@@ -396,6 +401,13 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Revisions(self, request, context):
+        """The cluster's revisions of the settings that this node keeps, without their texts.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def Plugins(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
@@ -555,6 +567,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.Pictures,
                     request_deserializer=kvtierd_dot_v1_dot_control__pb2.PicturesRequest.FromString,
                     response_serializer=kvtierd_dot_v1_dot_control__pb2.Picture.SerializeToString,
+            ),
+            'Revisions': grpc.unary_unary_rpc_method_handler(
+                    servicer.Revisions,
+                    request_deserializer=kvtierd_dot_v1_dot_control__pb2.RevisionsRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_control__pb2.RevisionsReply.SerializeToString,
             ),
             'Plugins': grpc.unary_unary_rpc_method_handler(
                     servicer.Plugins,
@@ -1350,6 +1367,33 @@ class Control:
             '/kvtierd.v1.Control/Pictures',
             kvtierd_dot_v1_dot_control__pb2.PicturesRequest.SerializeToString,
             kvtierd_dot_v1_dot_control__pb2.Picture.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Revisions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtierd.v1.Control/Revisions',
+            kvtierd_dot_v1_dot_control__pb2.RevisionsRequest.SerializeToString,
+            kvtierd_dot_v1_dot_control__pb2.RevisionsReply.FromString,
             options,
             channel_credentials,
             insecure,

@@ -35,6 +35,11 @@ def certificate_names(node: str, cluster: str) -> tuple[str, str]:
     return node, f"{node}.{cluster}{_SUFFIX}"
 
 
+def operator_name(cluster: str) -> str:
+    """Returns the name under which kvtierctl calls nodes from the CA's directory. No node's name can begin with "_"."""
+    return f"_operator.{cluster}{_SUFFIX}"
+
+
 def matches_node(dns_names: Iterable[str], node: str, cluster: str) -> bool:
     """Returns whether a (verified) certificate with these DNS names belongs to the node, ignoring their case.
 

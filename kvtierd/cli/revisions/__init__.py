@@ -1,0 +1,1 @@
+"""The verbs for the cluster's revisions: apply --cluster, rollback --cluster, history and revisions."""

@@ -1,0 +1,138 @@
+"""kvtierctl history and kvtierctl revisions."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from kvtierd.cli.common import (
+    CaOption,
+    JsonOption,
+    SettingsOption,
+    SocketOption,
+    connect,
+    load_selected_settings,
+    print_json,
+    print_text,
+    settings_path,
+    warn_of_ignored,
+)
+from kvtierd.errors import StateError, UsageError
+
+if TYPE_CHECKING:
+    from kvtierd.revisions.model import HistoryRow
+
+ALLOWED_TEXT = (
+    "kvtierctl apply --cluster may change this host's settings now, so whoever has the CA's key is root here"
+)
+
+revisions_app = typer.Typer(
+    help="Let the CA's key change this host's settings, or not.", no_args_is_help=True
+)
+
+
+def history(
+    context: typer.Context,
+    cluster: Annotated[
+        bool, typer.Option("--cluster", help="Ask all nodes from the CA's directory, not this host's daemon.")
+    ] = False,
+    ca: CaOption = Path(),
+    settings: SettingsOption = None,
+    socket: SocketOption = None,
+    as_json: JsonOption = False,
+) -> None:
+    """List the cluster's revisions, newest first: who signed each and when, what it changed, and whether it failed.
+
+    A node keeps the last 20 that it has seen.
+
+    JSON: revisions [{number, author, at, changes, returns_to (null unless it is a rollback), outcome ("taken", "failed",
+    "withdrawn"), why}].
+    """
+    from kvtierd.revisions.model import History
+
+    if cluster:
+        from kvtierd.cli.revisions.nodes import ClusterNodes, find_cluster_file
+
+        warn_of_ignored(context, "with --cluster", "socket")
+        file = find_cluster_file(settings, ca)
+        with ClusterNodes(load_selected_settings(file).cluster, ca, file) as nodes:
+            histories = list(nodes.ask_histories().values())
+    else:
+        warn_of_ignored(context, "without --cluster", "ca")
+        with connect(settings, socket) as client:
+            histories = [History.decode(client.revisions().history_json.encode())]
+    # A node that was off may have missed a failure, so the row that has one comes last and wins.
+    known = sorted((row for each in histories for row in each.rows), key=lambda row: bool(row.why))
+    distinct = {(row.number, row.at_unix_seconds): row for row in known}
+    rows = [distinct[key] for key in sorted(distinct, reverse=True)]
+    if as_json:
+        print_json(
+            {
+                "revisions": [
+                    {"at": row.at_unix_seconds} | row.model_dump(exclude={"at_unix_seconds"}) for row in rows
+                ]
+            }
+        )
+    elif rows:
+        print_text(*(line for row in rows for line in _history_lines(row)))
+    else:
+        print_text("there is no revision yet; kvtierctl apply --cluster signs the first")
+
+
+def _history_lines(row: HistoryRow) -> list[str]:
+    when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(row.at_unix_seconds))
+    head = f"{row.number:<4}{when} by {row.author}"
+    if row.returns_to is not None:
+        head += f", back to {f'revision {row.returns_to}' if row.returns_to else 'the files from before revision 1'}"
+    failure = [f"      {row.outcome.upper()}: {row.why}"] if row.why else []
+    return [head, *(f"      {change}" for change in row.changes or ["no setting changed"]), *failure]
+
+
+@revisions_app.command()
+def allow(settings: SettingsOption = None, as_json: JsonOption = False) -> None:
+    """Let kvtierctl apply --cluster replace this host's settings file. Whoever has the CA's key is then root here.
+
+    kvtierctl join does this too. Nothing restarts, and the host takes the cluster's newest revision by itself.
+
+    JSON: allowed.
+    """
+    from kvtierd.revisions.main_file import allow_revisions
+
+    file = settings_path(settings)[0].absolute()
+    cluster = load_selected_settings(settings).cluster
+    if not cluster.peers or cluster.insecure:
+        raise UsageError(
+            f"{file} describes no cluster with TLS, so no CA could sign a revision",
+            hint="docs/cluster.md#set-it-up sets one up",
+        )
+    allow_revisions(file)
+    _print_permission(ALLOWED_TEXT, is_allowed=True, as_json=as_json)
+
+
+@revisions_app.command()
+def deny(settings: SettingsOption = None, as_json: JsonOption = False) -> None:
+    """Keep revisions from changing this host. It still passes them on, and status says if it runs other settings.
+
+    JSON: allowed.
+    """
+    from kvtierd.revisions.main_file import deny_revisions
+
+    try:
+        deny_revisions(settings_path(settings)[0].absolute())
+    except OSError as error:
+        raise StateError(
+            f"{error.filename} cannot be removed", why=error.strerror or "", hint="run it as root"
+        ) from None
+    _print_permission(
+        "only kvtierctl apply on this host changes its settings now", is_allowed=False, as_json=as_json
+    )
+
+
+def _print_permission(text: str, *, is_allowed: bool, as_json: bool) -> None:
+    if as_json:
+        print_json({"allowed": is_allowed})
+    else:
+        print_text(text)

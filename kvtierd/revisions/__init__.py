@@ -1,0 +1,1 @@
+"""The cluster's settings as signed revisions. ``docs/design/revisions.md`` has the rules."""

@@ -1,0 +1,286 @@
+"""Brings this host to the newest revision when it is its turn, or back from a withdrawn one."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import functools
+from collections.abc import Awaitable, Callable, Sequence
+
+from kvtierd.base.deadline import LONGEST_WAIT_SECONDS
+from kvtierd.base.tasks import Job, run_shielded, suppress_and_log, wait_for_event, write_in_thread
+from kvtierd.base.wording import join_names
+from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.errors import ClusterError, KvtierError, StateError
+from kvtierd.node.state import Node
+from kvtierd.revisions.exchange import AWAITED_SECONDS, RevisionExchange
+from kvtierd.revisions.host_check import CheckedChange, HostCheck
+from kvtierd.revisions.ledger import Ledger
+from kvtierd.revisions.main_file import digest_of, text_of
+from kvtierd.revisions.model import (
+    NOT_ALLOWED,
+    OWN_EDITS,
+    OWN_EDITS_HINT,
+    Effect,
+    Failure,
+    Obstacle,
+    Revision,
+    Stage,
+)
+from kvtierd.revisions.order import find_awaited_hosts, has_ended
+from kvtierd.rollout.verdict.checks import RolloutCheck, RolloutVerdict
+from kvtierd.rollout.verdict.judge import ChangeJudge
+from kvtierd.settings.copies import FileCopy
+from kvtierd.settings.restore import replace_file
+
+QUICK_RETRY_SECONDS = 3.0  # for an obstacle that is found without planning
+RETRY_SECONDS = 30.0
+_FOUND_WITHOUT_PLANNING = frozenset({NOT_ALLOWED, OWN_EDITS, "revision.edited-drop-in"})
+_CHANGED_MEANWHILE = "revision.files-changed"
+
+
+class RevisionFollower:
+    """Checks, waits, writes the main file, applies it and reports the verdict. Newer news cancel all but the apply.
+
+    Args:
+        apply: Applies the settings files as ``kvtierctl apply`` does, with these served names retired.
+
+    Attributes:
+        waits_for: What this host is waiting for, in words.
+        checks: Of its verdict on the newest revision.
+    """
+
+    def __init__(
+        self,
+        node: Node,
+        ledger: Ledger,
+        exchange: RevisionExchange,
+        host: HostCheck,
+        judge: ChangeJudge,
+        apply: Callable[[Sequence[str]], Awaitable[pb.ReloadReply]],
+    ) -> None:
+        self.job = Job("follow the cluster's revision")
+        self.waits_for = ""
+        self.checks: Sequence[RolloutCheck] = ()
+        self._node = node
+        self._ledger = ledger
+        self._exchange = exchange
+        self._host = host
+        self._judge = judge
+        self._apply = apply
+        self._goal: tuple[str, bool] | None = None
+        # A cancelled job's apply goes on, and the next job must not read the files before that has ended.
+        self._files_lock = asyncio.Lock()
+
+    def follow_goal(self) -> None:
+        """Starts the work for the newest revision or the way back from it, in place of any other."""
+        revision = self._ledger.revision
+        if revision is None or not (self._node.has_tried_planning or self._node.settings_copies):
+            return
+        report = self._ledger.report
+        goal = (report.revision_id, report.is_way_back)
+        if goal != self._goal:
+            self._goal = goal
+            self.checks = self.checks if report.is_way_back else ()
+            self._exchange.restart_waiting()
+            self.job.cancel()
+            self.job = Job("follow the cluster's revision")
+        is_finished = report.stage is Stage.DONE and (report.is_settled or self._ledger.entry.failure)
+        if not is_finished:
+            self.job.start(self._follow, revision)
+
+    def wanted_text(self, revision: Revision) -> str | None:
+        """Returns what the cluster wants in this host's main file; ``None`` if that may stay as it is."""
+        return self._ledger.text_for(revision.earlier if self._ledger.is_withdrawn else revision.content)
+
+    def runs(self, text: str | None) -> bool:
+        """Returns whether the settings in force come from a main file with the values of this text."""
+        copies = self._node.settings_copies
+        return text is None or (bool(copies) and _digest(text_of(copies[0])) == _digest(text))
+
+    async def _follow(self, revision: Revision) -> None:
+        while self._ledger.report.stage is not Stage.DONE:
+            try:
+                await self._take(revision)
+            except KvtierError as error:
+                if error.stable_code == _CHANGED_MEANWHILE:
+                    continue
+                obstacle = Obstacle.of(error)
+                await self._ledger.update_report(stage=Stage.BLOCKED, obstacle=obstacle, has_tried=False)
+                is_quick = error.stable_code in _FOUND_WITHOUT_PLANNING
+                await asyncio.sleep(QUICK_RETRY_SECONDS if is_quick else RETRY_SECONDS)
+            finally:
+                self._exchange.awaited = ()
+                self.waits_for = ""
+        await self._await_end_of_rollout()
+
+    async def _take(self, revision: Revision) -> None:
+        """Takes the host from its present stage to DONE. Raises ``KvtierError`` for what blocks it."""
+        ledger = self._ledger
+        change = await self._check(revision)
+        if change is None:
+            await ledger.update_report(stage=Stage.DONE, obstacle=None, verdict=RolloutVerdict.UNCHANGED)
+            return
+        # The daemon has restarted after it had written the file. The others count on it to go on.
+        has_begun = ledger.report.stage in {Stage.TRYING, Stage.FOLLOWING} and change.main == change.files[0]
+        if ledger.is_withdrawn:
+            await ledger.update_report(stage=Stage.FOLLOWING, obstacle=None)
+        elif not has_begun:
+            await ledger.update_report(stage=Stage.WAITING, obstacle=None, effect=change.effect)
+            is_first = await self._await_turn()
+            await ledger.update_report(
+                stage=Stage.TRYING if is_first else Stage.FOLLOWING, has_tried=is_first
+            )
+        await self._apply_and_judge(revision, change, is_resumed=has_begun)
+
+    async def _check(self, revision: Revision) -> CheckedChange | None:
+        """Returns the change that this host has to make; ``None`` if there is none. Raises ``KvtierError``."""
+        ledger = self._ledger
+        async with self._files_lock:
+            text = self.wanted_text(revision)
+            if ledger.is_withdrawn and ledger.entry.replaced_own_edits:
+                text = ledger.entry.replaced_text
+            has_nothing_to_undo = ledger.is_withdrawn and ledger.entry.replaced_text is None
+            if text is None or (has_nothing_to_undo and self.runs(text)):
+                return None
+            try:
+                files = await self._host.read_files()
+            except ClusterError as error:
+                if error.stable_code == NOT_ALLOWED and self.runs(text):
+                    return None  # somebody else brings its files, such as a playbook
+                raise
+        is_forced = (
+            revision.drops_own_edits and not ledger.is_withdrawn and ledger.entry.replaced_text is None
+        )
+        has_text = _digest(text_of(files[0])) == _digest(text)
+        if not is_forced and not has_text and self._host.has_own_edits(files[0], revision):
+            raise ClusterError(
+                f"{self._node.settings_file} has edits of this host's own",
+                hint=OWN_EDITS_HINT,
+                code=OWN_EDITS,
+            )
+        return await self._host.check(files, text, is_private=revision.is_private)
+
+    async def _await_turn(self) -> bool:
+        """Waits until this host may go on, and returns whether it is among the first. A failure ends no wait."""
+        exchange = self._exchange
+        while True:
+            exchange.heard.clear()
+            awaited = find_awaited_hosts(exchange.names, exchange.reports(), exchange.absent())
+            is_first = self._node.name in awaited
+            is_halted = self._ledger.entry.failure is not None or self._ledger.has_rival
+            if not is_halted and (is_first or not awaited):
+                exchange.awaited = ()
+                return is_first
+            exchange.awaited = () if is_halted else awaited
+            self.waits_for = "" if is_halted else f"it waits for {join_names(awaited)}"
+            await wait_for_event(exchange.heard, AWAITED_SECONDS)
+
+    async def _apply_and_judge(self, revision: Revision, change: CheckedChange, *, is_resumed: bool) -> None:
+        """Applies the change and reports the verdict. A bad one fails the revision while its rollout lasts."""
+        ledger = self._ledger
+        limits = revision.limits
+        effect = ledger.report.effect
+        if is_resumed and ledger.report.has_tried and limits.window_seconds:
+            effect = Effect()  # the traffic from before the change is lost, so the next host tries it again
+        if is_resumed or not ledger.report.has_tried:
+            limits = dataclasses.replace(limits, window_seconds=0)
+        if not ledger.report.has_tried:
+            # Its restarts take turns with those of all other hosts.
+            seconds = min(limits.timeout_seconds * len(self._exchange.names), LONGEST_WAIT_SECONDS)
+            limits = dataclasses.replace(limits, timeout_seconds=seconds)
+        goes_back = ledger.is_withdrawn or revision.is_rollback
+        retired = [*revision.retired_names, *(change.cost.lost_names if goes_back else ())]
+        try:
+            judgement = await self._judge.judge_change(
+                change.cost,
+                lambda: run_shielded("apply a revision", self._write_and_apply(revision, change, retired)),
+                limits,
+                retired_names=retired,
+                on_progress=functools.partial(setattr, self, "waits_for"),
+                is_rollback=goes_back,
+            )
+        except KvtierError as error:
+            if ledger.is_withdrawn or error.stable_code in {_CHANGED_MEANWHILE, NOT_ALLOWED}:
+                raise
+            judgement = None
+            verdict, why = RolloutVerdict.BAD, error.message_with_reason()
+        else:
+            verdict, why = judgement.verdict, judgement.why
+        # An operator has applied other settings here meanwhile, so the verdict may be about those.
+        if judgement is not None and not self.runs(text_of(change.main)):
+            raise ClusterError("other settings were applied meanwhile", hint=OWN_EDITS_HINT, code=OWN_EDITS)
+        if not ledger.is_withdrawn:
+            self.checks = judgement.checks if judgement else ()
+        revision_id = ledger.report.revision_id
+        # Before the report: a peer that heard of DONE first would follow. A withdrawal cancels this job.
+        if verdict is RolloutVerdict.BAD and not self._exchange.settled_peers():
+            failure = Failure(revision_id=revision_id, node=self._node.name, why=why)
+            await run_shielded("record a revision's failure", ledger.record_failure(failure))
+        await ledger.update_report(stage=Stage.DONE, verdict=verdict, detail=why, effect=effect)
+
+    async def _write_and_apply(
+        self, revision: Revision, change: CheckedChange, retired_names: Sequence[str]
+    ) -> pb.ReloadReply:
+        """Replaces the main file and applies it. If that is refused, the file is put back, so that it does not lie."""
+        ledger = self._ledger
+        entry = ledger.entry
+        goes_back = ledger.is_withdrawn
+        async with self._files_lock:
+            # The wait for the turn and the measurement take minutes, in which somebody may have edited a file.
+            if await self._host.read_files() != change.files or ledger.revision is not revision:
+                raise ClusterError("the settings files have changed", code=_CHANGED_MEANWHILE)
+            old = change.files[0]
+            is_own = self._host.has_own_edits(old, revision)
+            before = ledger.written_digests
+            if entry.replaced_text is None:
+                # Where the CA's copy is this very file, the operator has written the new text into it already.
+                is_written = _digest(text_of(old)) == _digest(text_of(change.main))
+                in_force = self._node.settings_copies or change.files
+                entry.replaced_text = text_of(in_force[0] if is_written else old)
+                entry.replaced_own_edits = is_own
+            restores_own_edits = goes_back and entry.replaced_own_edits
+            after = before if restores_own_edits else (_digest(text_of(change.main)),)
+            # Saved first: after a crash the file may have either text, and neither is an edit of this host.
+            ledger.record_written(*after, *(() if is_own else (_digest(text_of(old)),)))
+            await self._save(is_needed=not goes_back)
+            await self._replace_file(old, change.main, keeps_backup=is_own or not before)
+            try:
+                reply = await self._apply(retired_names)
+            except KvtierError:
+                if not self.runs(text_of(change.main)):
+                    await self._replace_file(change.main, old, keeps_backup=False)
+                    self._node.plan_problem = None
+                raise
+            ledger.record_written(*after)
+        what = "the way back from revision" if goes_back else "revision"
+        self._node.events.add("info", "revision.applied", f"{what} {revision.number} is applied")
+        return reply
+
+    async def _save(self, *, is_needed: bool) -> None:
+        """Saves the ledger. Raises ``StateError`` only if ``is_needed``: a full disk must not block the way back."""
+        with suppress_and_log("save the cluster's revisions", *(() if is_needed else (StateError,))):
+            await self._ledger.save()
+
+    async def _replace_file(self, old: FileCopy, new: FileCopy, *, keeps_backup: bool) -> None:
+        if new != old:
+            keeps_backup = keeps_backup and new.content != old.content
+            await write_in_thread(replace_file, self._node.settings_file, new, keeps_backup=keeps_backup)
+
+    async def _await_end_of_rollout(self) -> None:
+        """Reports the revision as settled once all hosts that answer have ended, and most hosts run it."""
+        exchange = self._exchange
+        while self._ledger.entry.failure is None:
+            exchange.heard.clear()
+            reports = exchange.reports()
+            done = [name for name, report in reports.items() if report.stage is Stage.DONE]
+            # A host that is cut off alone must not become deaf to a withdrawal.
+            has_majority = 2 * len(done) > len(exchange.names)
+            if has_majority and has_ended(exchange.names, reports, exchange.absent()):
+                await self._ledger.update_report(is_settled=True)
+                return
+            await wait_for_event(exchange.heard, RETRY_SECONDS)
+
+
+# The status asks in every round, always of the same two texts.
+_digest = functools.lru_cache(maxsize=4)(digest_of)

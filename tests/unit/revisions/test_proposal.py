@@ -1,0 +1,79 @@
+"""What kvtierctl signs, and what it refuses to."""
+
+import pytest
+
+from kvtierd.errors import ClusterError
+from kvtierd.revisions.main_file import digest_of
+from kvtierd.revisions.model import NOT_ALLOWED, Content, Effect, Failure, Obstacle, Preview, Progress
+from kvtierd.revisions.proposal import Head, complete_revision, find_lost_names, is_signed_already
+from tests.unit.revisions.revision_lab import make_revision
+
+OLD, NEW, OWN = (f"[pool]\ndram = '{size}GiB'\n" for size in (1, 2, 3))
+DRAFT = make_revision(0, NEW)
+
+
+def hosts(*texts):
+    return {name: Preview(file_digest=digest_of(text)) for name, text in zip("abcd", texts, strict=False)}
+
+
+def refusal(draft, previews):
+    with pytest.raises(ClusterError) as caught:
+        complete_revision(draft, 1, previews, [])
+    return caught.value
+
+
+def test_comments_layout_and_line_ends_are_no_edits():
+    assert digest_of('\ufeff# the pool\r\npool.dram = "1GiB"\r\n') == digest_of(OLD) != digest_of(NEW)
+
+
+def test_the_first_revision_replaces_the_file_that_most_hosts_have_and_no_other():
+    assert complete_revision(DRAFT, 1, hosts(OLD, OLD, NEW), []).known_files == (digest_of(OLD),)
+    assert "file of c has" in refusal(DRAFT, hosts(OLD, OLD, OWN)).message
+    assert "file of c has" in refusal(DRAFT, hosts(NEW, NEW, OWN)).message
+    assert "file of a and b has" in refusal(DRAFT, hosts(OLD, OWN)).message
+    assert complete_revision(make_revision(0, NEW, drops_own_edits=True), 1, hosts(OLD, OWN), []).number == 1
+
+
+def test_later_an_edit_stays_an_edit_though_most_hosts_have_it():
+    draft = make_revision(0, NEW, known_files=(digest_of(OLD),))
+    assert "file of b and c has" in refusal(draft, hosts(OLD, OWN, OWN)).message
+    rolled_back_by_hand = {"a": Preview(file_digest=digest_of(OLD), has_own_edits=True)}
+    assert refusal(draft, rolled_back_by_hand).stable_code == "revision.own-edits"
+
+
+def test_one_refusal_stops_all_hosts_but_a_host_that_allows_no_revisions_stops_none():
+    closed = Preview(obstacle=Obstacle(code=NOT_ALLOWED, message="closed"))
+    refusing = Preview(obstacle=Obstacle(code="plan.refused", message="no such card"))
+    assert complete_revision(DRAFT, 1, hosts(OLD) | {"b": closed}, []).number == 1
+    assert refusal(DRAFT, {"a": closed, "b": closed}).stable_code == NOT_ALLOWED
+    assert "c: no such card" in refusal(DRAFT, hosts(OLD) | {"b": closed, "c": refusing}).message
+
+
+def test_a_name_is_lost_only_if_no_host_keeps_it():
+    leaves = Preview(names_in_use=("chat", "coder"))
+    assert find_lost_names({"a": leaves, "b": leaves, "c": Preview(names_after=("chat",))}) == ["coder"]
+
+
+@pytest.mark.parametrize(
+    ("progress", "proven"),
+    [
+        ([Progress(is_past_trial=True), Progress()], NEW),
+        ([Progress()], OLD),
+        ([Progress(is_past_trial=True), Progress(failure=Failure(revision_id="r", node="a", why=""))], OLD),
+        ([Progress(is_past_trial=True, held=("one",)), Progress(held=("other",))], OLD),
+    ],
+    ids=["passed", "on trial", "failed", "two texts"],
+)
+def test_the_way_back_leads_to_what_has_passed_its_trial(progress, proven):
+    newest = make_revision(2, NEW, earlier=Content(number=1, text=OLD))
+    assert Head(2, newest, tuple(progress)).proven.text == proven
+
+
+def test_the_same_text_is_signed_again_only_if_a_host_has_something_to_do():
+    ended = Head(1, make_revision(1, NEW), (Progress(),))
+    under_way = Head(1, make_revision(1, NEW), (Progress(nodes=("a",)),))
+    restarts = {"a": Preview(effect=Effect(units=("chat",)))}
+    assert is_signed_already(ended, NEW, hosts(NEW))
+    assert is_signed_already(under_way, NEW, restarts)
+    assert not is_signed_already(ended, NEW, restarts)
+    assert not is_signed_already(ended, OLD, hosts(NEW))
