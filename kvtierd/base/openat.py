@@ -172,7 +172,9 @@ def _resolve_path(
                 # Nothing is created behind a user's link: who owns its target is checked only at the end.
                 if not make or link_owners:
                     raise
-                os.mkdir(part, 0o755, dir_fd=here)
+                # Two units that start at once may both have found their homes' parent missing.
+                with contextlib.suppress(FileExistsError):
+                    os.mkdir(part, 0o755, dir_fd=here)
                 entry, entry_status = open_component(part, _PATH, here)
             # ``follow`` applies to the last component only. A link before it is always resolved.
             if stat.S_ISLNK(entry_status.st_mode) and (follow or any(pending)):
