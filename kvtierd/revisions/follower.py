@@ -171,6 +171,7 @@ class RevisionFollower:
             is_halted = self._ledger.entry.failure is not None or self._ledger.has_rival
             if not is_halted and (is_first or not awaited):
                 exchange.awaited = ()
+                self.waits_for = ""
                 return is_first
             exchange.awaited = () if is_halted else awaited
             self.waits_for = "" if is_halted else f"it waits for {join_names(awaited)}"
@@ -203,15 +204,18 @@ class RevisionFollower:
         except KvtierError as error:
             if ledger.is_withdrawn or error.stable_code in {_CHANGED_MEANWHILE, NOT_ALLOWED}:
                 raise
-            judgement = None
-            verdict, why = RolloutVerdict.BAD, error.message_with_reason()
+            verdict = RolloutVerdict.BAD
+            why = error.message_with_reason()
         else:
-            verdict, why = judgement.verdict, judgement.why
-        # An operator has applied other settings here meanwhile, so the verdict may be about those.
-        if judgement is not None and not self.runs(text_of(change.main)):
-            raise ClusterError("other settings were applied meanwhile", hint=OWN_EDITS_HINT, code=OWN_EDITS)
-        if not ledger.is_withdrawn:
-            self.checks = judgement.checks if judgement else ()
+            # An operator has applied other settings here meanwhile, so the verdict may be about those.
+            if not self.runs(text_of(change.main)):
+                raise ClusterError(
+                    "other settings were applied meanwhile", hint=OWN_EDITS_HINT, code=OWN_EDITS
+                )
+            verdict = judgement.verdict
+            why = judgement.why
+            if not ledger.is_withdrawn:
+                self.checks = judgement.checks
         revision_id = ledger.report.revision_id
         # Before the report: a peer that heard of DONE first would follow. A withdrawal cancels this job.
         if verdict is RolloutVerdict.BAD and not self._exchange.settled_peers():

@@ -82,7 +82,8 @@ class Ledger:
         self._listeners: list[Callable[[], object]] = []
         self._save_lock = asyncio.Lock()
         self._accept_lock = asyncio.Lock()
-        self._stored, self.revision = self._file.load(self._parse, (_Stored(), None))
+        empty: tuple[_Stored, Revision | None] = (_Stored(), None)
+        self._stored, self.revision = self._file.load(self._parse, empty)
 
     def _parse(self, content: dict[str, Any]) -> tuple[_Stored, Revision | None]:
         stored = _Stored.model_validate(content)

@@ -52,7 +52,8 @@ class Lab(Cluster):
             {
                 "cluster": merge(cluster, {"insecure": None, "peers": self.peers[:5]}),
                 "pool": {"dram": "64MiB"},
-                "gateway": {"nodes": ["e"], **gateway},
+                # By prefix, the clients' few prompts would all avoid an engine that has restarted.
+                "gateway": {"nodes": ["e"], "policy": "round_robin", **gateway},
                 "engine": {"ref": {"plugin": "refengine", "nodes": SERVING, **ENGINE}},
             }
         )

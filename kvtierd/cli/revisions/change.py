@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import getpass
 import secrets
 import socket
 import tomllib
@@ -18,7 +17,7 @@ from kvtierd.base.clock import unix_seconds
 from kvtierd.base.sanitize import sanitize
 from kvtierd.base.wording import join_names
 from kvtierd.cli.apply_text import cost_lines, setting_lines
-from kvtierd.cli.common import is_interactive, print_json, print_text, warn
+from kvtierd.cli.common import is_interactive, operator_name, print_json, print_text, warn
 from kvtierd.cli.interruption import set_interrupt_notice
 from kvtierd.cli.revisions.nodes import ClusterNodes, find_cluster_file
 from kvtierd.cli.revisions.wait import Outcome, wait_for_outcome
@@ -161,7 +160,7 @@ class _ClusterChange:
             cluster=self.nodes.name,
             number=DRAFT_NUMBER,
             nonce=secrets.token_hex(16),
-            author=f"{getpass.getuser()}@{socket.gethostname()}",
+            author=f"{operator_name()}@{socket.gethostname()}",
             at_unix_seconds=unix_seconds(),
             content=content,
             earlier=head.proven,

@@ -50,7 +50,7 @@ class Outcome:
 
     def json_fields(self) -> dict[str, Any]:
         checks = [{"node": name} | dataclasses.asdict(c) for name, each in self.checks.items() for c in each]
-        fields = {"verdict": self.verdict, "why": self.why, "checks": checks}
+        fields: dict[str, Any] = {"verdict": self.verdict, "why": self.why, "checks": checks}
         if self.way_back is not None:
             fields["rollback"] = {"verdict": self.way_back.verdict, "why": self.way_back.why}
         return fields

@@ -620,9 +620,7 @@ def body_of(reply: pb.RevisionReply) -> bytes:
     return reply.body
 
 
-def describe_failed_revision_call(
-    peer: str, error: grpc.aio.AioRpcError, timeout_seconds: float
-) -> ClusterError:
+def describe_failed_revision_call(peer: str, error: Any, timeout_seconds: float) -> ClusterError:
     """Returns the error of a call about revisions, which 0.6.0 does not know."""
     if error.code() == grpc.StatusCode.UNIMPLEMENTED:
         return ClusterError(

@@ -55,7 +55,9 @@ class MaintenanceVerbs:
         self._file = StateFile(
             node.state_dir / MAINTENANCE.name, MAINTENANCE, node.events.report_damaged_file
         )
-        stored = self._file.load(lambda content: _marks_adapter().validate_python(content["marks"]), [])
+        stored: list[MaintenanceMark] = self._file.load(
+            lambda content: _marks_adapter().validate_python(content["marks"]), []
+        )
         node.membership.marks = {mark.node: mark for mark in stored}
         self._saved = node.membership.marks
         self._saving = asyncio.Lock()
