@@ -614,6 +614,17 @@ groups:
             One side has missed a change. `kvtierctl status` names the engine and the peers. Apply the same `[[engine]]` on this
             host, or take the host out of its `nodes` on the peers.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdenginemissing'
+      - alert: KvtierdRevisionDiffers
+        expr: >-
+          kvtierd_problem{code=~"revision\\..*"} > 0
+          unless on (cluster, instance) kvtierd:excused
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} reports a host that does not run the cluster's revision of the settings"
+          description: >-
+            That host stays so until you act. `kvtierctl status --cluster` names it, the cause and the next command.
+          runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdrevisiondiffers'
       - alert: KvtierdModelOut
         expr: kvtierd_problem{code="cluster.model-out"} > 0
         for: 2m

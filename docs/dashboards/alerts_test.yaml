@@ -809,6 +809,23 @@ tests:
               summary: 'a:9476 lacks an engine that its peers expect there'
               description: "One side has missed a change. `kvtierctl status` names the engine and the peers. Apply the same `[[engine]]` on this host, or take the host out of its `nodes` on the peers."
               runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdenginemissing
+  - name: 'KvtierdRevisionDiffers'
+    interval: 1m
+    input_series:
+      - { series: 'kvtierd_problem{instance="a:9476",code="revision.differs"}', values: '1x20' }
+      # An emergency edit on b is in the next revision after ten minutes.
+      - { series: 'kvtierd_problem{instance="b:9476",code="revision.differs"}', values: '1x10 stale' }
+      - { series: 'kvtierd_problem{instance="c:9476",code="unit.failed"}', values: '1x20' }
+    alert_rule_test:
+      - { eval_time: 10m, alertname: KvtierdRevisionDiffers, exp_alerts: [] }
+      - eval_time: 16m
+        alertname: KvtierdRevisionDiffers
+        exp_alerts:
+          - exp_labels: { instance: 'a:9476', code: 'revision.differs', severity: 'warning' }
+            exp_annotations:
+              summary: "a:9476 reports a host that does not run the cluster's revision of the settings"
+              description: "That host stays so until you act. `kvtierctl status --cluster` names it, the cause and the next command."
+              runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdrevisiondiffers
   - name: 'KvtierdModelOut'
     interval: 1m
     input_series:

@@ -196,7 +196,7 @@ class HostCheck:
                 and (engine.model, engine.weights_id) not in kept
             ):
                 raise ClusterError(
-                    f"a revision cannot change the weights_id of {engine.model} (engine {engine.name})",
+                    f"a revision cannot change the weights_id of engine {engine.name} while its model stays",
                     why="a host that still has the old files would share its blocks with those that have the new ones",
                     hint="give the new weights a path of their own in model; or follow docs/recipes.md#change-weights",
                     code="revision.weights-id",

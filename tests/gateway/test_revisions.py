@@ -202,7 +202,7 @@ def test_a_new_model_and_a_new_host_take_one_command_each(lab):
     before = lab.pids()
     (port,) = free_ports(1)
     coder = {"plugin": "refengine", "nodes": ["c"], "host": lab.addresses["c"], "port": port}
-    lab.edit({"engine": {"coder": merge(coder, {"args": {"preset": "tiny", "served-model-name": "coder"}})}})
+    lab.edit({"engine": {"coder": coder | {"model": "coder", **ENGINE}}})
     assert "tried first on c" in lab.kvtierctl("apply", "--cluster", *QUICKLY)
     assert not ask(lab.url, "def main", model="coder").error
 
@@ -240,7 +240,7 @@ def test_a_local_edit_is_named_and_kept_unless_forced(lab):
 @pytest.mark.parametrize(
     ("change", "recipe"),
     [
-        ({"pool": {"evict_high": 80}}, "change-other-values"),
+        ({"pool": {"evict_high": 85}}, "change-other-values"),
         ({"engine": {"ref": {"weights_id": "v2"}}}, "change-weights"),
     ],
 )
