@@ -12,7 +12,7 @@ from kvtierd.control.client import ControlClient
 from kvtierd.control.messages import message_dict
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import DaemonUnreachableError, KvtierError
-from kvtierd.rollout.verdict.checks import Judgement, Thresholds
+from kvtierd.rollout.verdict.checks import ChangeJudgement, Thresholds
 from kvtierd.rollout.verdict.wire import judgement_from_wire, limits_to_wire
 
 DAEMON_RESTART_SECONDS = 30.0
@@ -38,7 +38,7 @@ class VerdictWait:
     _has_begun_to_apply: bool = dataclasses.field(default=False, init=False)
     _heard_seconds: float | None = dataclasses.field(default=None, init=False)
 
-    def run(self, client: ControlClient, say: Callable[[str], None]) -> Judgement:
+    def run(self, client: ControlClient, say: Callable[[str], None]) -> ChangeJudgement:
         """Returns the judgement. ``say`` shows the progress.
 
         Raises ``DaemonUnreachableError`` if the daemon ends while it applies, or stays away for
@@ -56,7 +56,7 @@ class VerdictWait:
             say("kvtierd does not answer; waiting for it to restart")
             time.sleep(RETRY_SECONDS)
 
-    def _follow(self, client: ControlClient, say: Callable[[str], None]) -> Judgement:
+    def _follow(self, client: ControlClient, say: Callable[[str], None]) -> ChangeJudgement:
         """Makes one call, which resumes the change if an earlier call has applied it."""
         is_baseline_lost = self.applied is not None and self.limits.window_seconds > 0
         updates = client.apply_and_judge(
@@ -84,7 +84,7 @@ class VerdictWait:
         raise KvtierError("kvtierd has ended the wait without a verdict", hint="see kvtierd's log")
 
 
-def report_judgement(judgement: Judgement, *, as_json: bool) -> dict[str, Any]:
+def report_judgement(judgement: ChangeJudgement, *, as_json: bool) -> dict[str, Any]:
     """Prints the warnings and, unless ``as_json``, the checks. Returns the fields for --json."""
     for warning in judgement.warnings:
         warn(warning)

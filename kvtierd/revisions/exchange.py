@@ -16,7 +16,7 @@ from kvtierd.base.tasks import BackgroundTasks, wait_for_event
 from kvtierd.errors import ClusterError
 from kvtierd.node.state import Node
 from kvtierd.revisions.ledger import Ledger
-from kvtierd.revisions.model import Offer, Report
+from kvtierd.revisions.model import Offer, HostReport
 
 CALL_SECONDS = 5.0
 AWAITED_SECONDS = 2.0  # between two calls to a peer that this host waits for
@@ -67,7 +67,7 @@ class RevisionExchange:
         """All nodes, this one too."""
         return [peer.name for peer in self._node.membership.cluster.peers]
 
-    def reports(self) -> dict[str, Report]:
+    def reports(self) -> dict[str, HostReport]:
         """Returns the last reports on the newest revision, or on the way back from it, by node."""
         own = self._ledger.report
         reports = {name: self._report_of(name) for name in self.names} | {self._node.name: own}
@@ -86,7 +86,7 @@ class RevisionExchange:
         """Returns the peers that have seen the rollout of the newest revision end."""
         return [name for name in self._peers if (report := self._report_of(name)) and report.is_settled]
 
-    def _report_of(self, name: str) -> Report | None:
+    def _report_of(self, name: str) -> HostReport | None:
         peer = self._peers.get(name)
         report = peer.offer.report if peer and peer.offer else None
         return report if report and report.revision_id == self._ledger.entry.signed.id else None

@@ -22,10 +22,10 @@ from kvtierd.revisions.model import (
     OWN_EDITS,
     OWN_EDITS_HINT,
     Effect,
-    Failure,
+    RevisionFailure,
     Obstacle,
-    Revision,
-    Stage,
+    ClusterRevision,
+    HostStage,
 )
 from kvtierd.revisions.order import find_awaited_hosts, has_ended
 from kvtierd.rollout.verdict.checks import RolloutCheck, RolloutVerdict
@@ -85,11 +85,11 @@ class RevisionFollower:
             self._exchange.restart_waiting()
             self.job.cancel()
             self.job = Job("follow the cluster's revision")
-        is_finished = report.stage is Stage.DONE and (report.is_settled or self._ledger.entry.failure)
+        is_finished = report.stage is HostStage.DONE and (report.is_settled or self._ledger.entry.failure)
         if not is_finished:
             self.job.start(self._follow, revision)
 
-    def wanted_text(self, revision: Revision) -> str | None:
+    def wanted_text(self, revision: ClusterRevision) -> str | None:
         """Returns what the cluster wants in this host's main file; ``None`` if that may stay as it is."""
         return self._ledger.text_for(revision.earlier if self._ledger.is_withdrawn else revision.content)
 
@@ -98,15 +98,15 @@ class RevisionFollower:
         copies = self._node.settings_copies
         return text is None or (bool(copies) and _digest(text_of(copies[0])) == _digest(text))
 
-    async def _follow(self, revision: Revision) -> None:
-        while self._ledger.report.stage is not Stage.DONE:
+    async def _follow(self, revision: ClusterRevision) -> None:
+        while self._ledger.report.stage is not HostStage.DONE:
             try:
                 await self._take(revision)
             except KvtierError as error:
                 if error.stable_code == _CHANGED_MEANWHILE:
                     continue
                 obstacle = Obstacle.of(error)
-                await self._ledger.update_report(stage=Stage.BLOCKED, obstacle=obstacle, has_tried=False)
+                await self._ledger.update_report(stage=HostStage.BLOCKED, obstacle=obstacle, has_tried=False)
                 is_quick = error.stable_code in _FOUND_WITHOUT_PLANNING
                 await asyncio.sleep(QUICK_RETRY_SECONDS if is_quick else RETRY_SECONDS)
             finally:
@@ -114,26 +114,26 @@ class RevisionFollower:
                 self.waits_for = ""
         await self._await_end_of_rollout()
 
-    async def _take(self, revision: Revision) -> None:
+    async def _take(self, revision: ClusterRevision) -> None:
         """Takes the host from its present stage to DONE. Raises ``KvtierError`` for what blocks it."""
         ledger = self._ledger
         change = await self._check(revision)
         if change is None:
-            await ledger.update_report(stage=Stage.DONE, obstacle=None, verdict=RolloutVerdict.UNCHANGED)
+            await ledger.update_report(stage=HostStage.DONE, obstacle=None, verdict=RolloutVerdict.UNCHANGED)
             return
         # The daemon has restarted after it had written the file. The others count on it to go on.
-        has_begun = ledger.report.stage in {Stage.TRYING, Stage.FOLLOWING} and change.main == change.files[0]
+        has_begun = ledger.report.stage in {HostStage.TRYING, HostStage.FOLLOWING} and change.main == change.files[0]
         if ledger.is_withdrawn:
-            await ledger.update_report(stage=Stage.FOLLOWING, obstacle=None)
+            await ledger.update_report(stage=HostStage.FOLLOWING, obstacle=None)
         elif not has_begun:
-            await ledger.update_report(stage=Stage.WAITING, obstacle=None, effect=change.effect)
+            await ledger.update_report(stage=HostStage.WAITING, obstacle=None, effect=change.effect)
             is_first = await self._await_turn()
             await ledger.update_report(
-                stage=Stage.TRYING if is_first else Stage.FOLLOWING, has_tried=is_first
+                stage=HostStage.TRYING if is_first else HostStage.FOLLOWING, has_tried=is_first
             )
         await self._apply_and_judge(revision, change, is_resumed=has_begun)
 
-    async def _check(self, revision: Revision) -> CheckedChange | None:
+    async def _check(self, revision: ClusterRevision) -> CheckedChange | None:
         """Returns the change that this host has to make; ``None`` if there is none. Raises ``KvtierError``."""
         ledger = self._ledger
         async with self._files_lock:
@@ -177,7 +177,7 @@ class RevisionFollower:
             self.waits_for = "" if is_halted else f"it waits for {join_names(awaited)}"
             await wait_for_event(exchange.heard, AWAITED_SECONDS)
 
-    async def _apply_and_judge(self, revision: Revision, change: CheckedChange, *, is_resumed: bool) -> None:
+    async def _apply_and_judge(self, revision: ClusterRevision, change: CheckedChange, *, is_resumed: bool) -> None:
         """Applies the change and reports the verdict. A bad one fails the revision while its rollout lasts."""
         ledger = self._ledger
         limits = revision.limits
@@ -219,12 +219,12 @@ class RevisionFollower:
         revision_id = ledger.report.revision_id
         # Before the report: a peer that heard of DONE first would follow. A withdrawal cancels this job.
         if verdict is RolloutVerdict.BAD and not self._exchange.settled_peers():
-            failure = Failure(revision_id=revision_id, node=self._node.name, why=why)
+            failure = RevisionFailure(revision_id=revision_id, node=self._node.name, why=why)
             await run_shielded("record a revision's failure", ledger.record_failure(failure))
-        await ledger.update_report(stage=Stage.DONE, verdict=verdict, detail=why, effect=effect)
+        await ledger.update_report(stage=HostStage.DONE, verdict=verdict, detail=why, effect=effect)
 
     async def _write_and_apply(
-        self, revision: Revision, change: CheckedChange, retired_names: Sequence[str]
+        self, revision: ClusterRevision, change: CheckedChange, retired_names: Sequence[str]
     ) -> pb.ReloadReply:
         """Replaces the main file and applies it. If that is refused, the file is put back, so that it does not lie."""
         ledger = self._ledger
@@ -277,7 +277,7 @@ class RevisionFollower:
         while self._ledger.entry.failure is None:
             exchange.heard.clear()
             reports = exchange.reports()
-            done = [name for name, report in reports.items() if report.stage is Stage.DONE]
+            done = [name for name, report in reports.items() if report.stage is HostStage.DONE]
             # A host that is cut off alone must not become deaf to a withdrawal.
             has_majority = 2 * len(done) > len(exchange.names)
             if has_majority and has_ended(exchange.names, reports, exchange.absent()):

@@ -18,7 +18,7 @@ from kvtierd.node.state import Node
 from kvtierd.plan.engines.pool_wait import spanned_nodes
 from kvtierd.revisions.ledger import Ledger
 from kvtierd.revisions.main_file import are_revisions_allowed, digest_of, text_of, with_text
-from kvtierd.revisions.model import NOT_ALLOWED, Effect, Obstacle, Preview, Revision
+from kvtierd.revisions.model import NOT_ALLOWED, Effect, Obstacle, Preview, ClusterRevision
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy, copy_settings_files, load_copies
 from kvtierd.units.unit_state import UnitState
@@ -80,7 +80,7 @@ class HostCheck:
                 code="revision.unreadable",
             ) from None
 
-    def has_own_edits(self, main: FileCopy, revision: Revision) -> bool:
+    def has_own_edits(self, main: FileCopy, revision: ClusterRevision) -> bool:
         """Returns whether the main file has values that neither this revision nor the last one here has brought."""
         known = self._ledger.written_digests or revision.known_files
         text = self._ledger.text_for(revision.content)
@@ -111,7 +111,7 @@ class HostCheck:
         effect = Effect(units=units, ties=ties, removes_units=bool(cost.removed_units))
         return CheckedChange(files, main, cost, effect, frozenset(name for each in names for name in each))
 
-    async def preview(self, draft: Revision) -> Preview:
+    async def preview(self, draft: ClusterRevision) -> Preview:
         """Returns what the draft would do here, or what is against it."""
         preview = Preview()
         try:

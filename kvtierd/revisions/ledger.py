@@ -17,14 +17,14 @@ from kvtierd.node.state import Node
 from kvtierd.revisions.model import (
     DRAFT_NUMBER,
     Content,
-    Failure,
+    RevisionFailure,
     History,
     HistoryRow,
     Offer,
-    Report,
-    Revision,
+    HostReport,
+    ClusterRevision,
     SignedRevision,
-    Stage,
+    HostStage,
 )
 from kvtierd.revisions.signature import is_signed_by, unpack_revision, verify_revision
 
@@ -46,7 +46,7 @@ class Entry(BaseModel):
 
     number: int
     signed: SignedRevision
-    failure: Failure | None = None
+    failure: RevisionFailure | None = None
     settled_unix_seconds: float | None = None
     replaced_text: str | None = Field(None, repr=False)
     replaced_own_edits: bool = False
@@ -65,7 +65,7 @@ class _Stored(BaseModel):
 
     entries: list[Entry] = []
     rival: SignedRevision | None = None
-    report: Report | None = None
+    report: HostReport | None = None
     written_digests: tuple[str, ...] = ()
 
 
@@ -82,10 +82,10 @@ class Ledger:
         self._listeners: list[Callable[[], object]] = []
         self._save_lock = asyncio.Lock()
         self._accept_lock = asyncio.Lock()
-        empty: tuple[_Stored, Revision | None] = (_Stored(), None)
+        empty: tuple[_Stored, ClusterRevision | None] = (_Stored(), None)
         self._stored, self.revision = self._file.load(self._parse, empty)
 
-    def _parse(self, content: dict[str, Any]) -> tuple[_Stored, Revision | None]:
+    def _parse(self, content: dict[str, Any]) -> tuple[_Stored, ClusterRevision | None]:
         stored = _Stored.model_validate(content)
         revision = unpack_revision(stored.entries[-1].signed) if stored.entries else None
         if revision is not None and revision.cluster != self._node.settings.cluster.name:
@@ -110,9 +110,9 @@ class Ledger:
         return self.revision is not None and self.revision.takes_back and self.entry.failure is not None
 
     @property
-    def report(self) -> Report:
+    def report(self) -> HostReport:
         """This host's report on the newest revision, or on the way back from it."""
-        fresh = Report(revision_id=self.entry.signed.id, is_way_back=self.is_withdrawn, stage=Stage.CHECKING)
+        fresh = HostReport(revision_id=self.entry.signed.id, is_way_back=self.is_withdrawn, stage=HostStage.CHECKING)
         stored = self._stored.report
         is_current = stored is not None and stored.revision_id == fresh.revision_id
         return stored if stored and is_current and stored.is_way_back == fresh.is_way_back else fresh
@@ -188,7 +188,7 @@ class Ledger:
         self._node.events.add("info", "revision.received", message)
         await self._publish()
 
-    async def record_failure(self, failure: Failure) -> None:
+    async def record_failure(self, failure: RevisionFailure) -> None:
         """Records the first bad verdict on the newest revision, unless its rollout has ended long ago."""
         if self.revision is None or failure.revision_id != self.entry.signed.id or self.entry.failure:
             return
@@ -204,7 +204,7 @@ class Ledger:
 
     async def update_report(self, **changes: object) -> None:
         """Changes these fields of this host's report, saves it and has the peers told."""
-        report = Report.model_validate(dict(self.report) | changes)
+        report = HostReport.model_validate(dict(self.report) | changes)
         if report == self._stored.report:
             return
         self._stored.report = report

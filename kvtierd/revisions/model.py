@@ -35,10 +35,10 @@ OWN_EDITS_HINT = (
 Line = Annotated[str, AfterValidator(lambda text: sanitize(text[:MAX_LINE_CHARS]))]
 Names = Annotated[tuple[Line, ...], Field(max_length=MAX_NAMES)]
 Number = Annotated[int, Field(ge=0, le=MAX_NUMBER)]
-_M = TypeVar("_M", bound="Message")
+_M = TypeVar("_M", bound="JsonMessage")
 
 
-class Message(BaseModel):
+class JsonMessage(BaseModel):
     """The base of all models here. An error never quotes the input, which may have the settings' secrets."""
 
     model_config = ConfigDict(frozen=True, hide_input_in_errors=True)
@@ -56,7 +56,7 @@ class Message(BaseModel):
             raise ClusterError(f"a malformed {cls.__name__}", why=why, code="cluster.malformed") from None
 
 
-class Content(Message):
+class Content(JsonMessage):
     """What a host's main settings file is to hold.
 
     Attributes:
@@ -69,7 +69,7 @@ class Content(Message):
     text: str | None = Field(None, repr=False)
 
 
-class Revision(Message):
+class ClusterRevision(JsonMessage):
     """One state of the cluster's settings, with the way to it and the way back.
 
     Attributes:
@@ -101,8 +101,8 @@ class Revision(Message):
     retired_names: Names = ()
 
 
-class SignedRevision(Message):
-    """A compressed ``Revision`` and the CA's signature, both in base64."""
+class SignedRevision(JsonMessage):
+    """A compressed ``ClusterRevision`` and the CA's signature, both in base64."""
 
     payload: str = Field(max_length=MAX_PAYLOAD_CHARS, repr=False)
     signature: str = Field(max_length=4096, repr=False)
@@ -112,7 +112,7 @@ class SignedRevision(Message):
         return hashlib.sha256(self.payload.encode()).hexdigest()[:16]
 
 
-class Stage(enum.StrEnum):
+class HostStage(enum.StrEnum):
     """How far one host is with a revision, or with the way back from it."""
 
     CHECKING = "checking"
@@ -123,7 +123,7 @@ class Stage(enum.StrEnum):
     DONE = "done"
 
 
-class Obstacle(Message):
+class Obstacle(JsonMessage):
     """Why a host cannot take a revision."""
 
     code: Line
@@ -141,7 +141,7 @@ class Obstacle(Message):
         return KvtierError(self.message, why=self.why, hint=self.hint).one_line()
 
 
-class Effect(Message):
+class Effect(JsonMessage):
     """What a revision does to one host, as far as the order of the hosts depends on it.
 
     Attributes:
@@ -155,7 +155,7 @@ class Effect(Message):
     removes_units: bool = False
 
 
-class Report(Message):
+class HostReport(JsonMessage):
     """What one host says of itself. Nobody passes it on to other nodes, so no node can speak for another.
 
     Attributes:
@@ -167,7 +167,7 @@ class Report(Message):
 
     revision_id: Line
     is_way_back: bool = False
-    stage: Stage
+    stage: HostStage
     effect: Effect = Effect()
     obstacle: Obstacle | None = None
     has_tried: bool = False
@@ -177,10 +177,10 @@ class Report(Message):
 
     @property
     def has_ended(self) -> bool:
-        return self.stage in {Stage.DONE, Stage.BLOCKED}
+        return self.stage in {HostStage.DONE, HostStage.BLOCKED}
 
 
-class Failure(Message):
+class RevisionFailure(JsonMessage):
     """The first bad verdict on a revision. Every node passes it on."""
 
     revision_id: Line
@@ -188,7 +188,7 @@ class Failure(Message):
     why: Line
 
 
-class Offer(Message):
+class Offer(JsonMessage):
     """One side of an exchange between two nodes, or between kvtierctl and a node.
 
     Attributes:
@@ -199,8 +199,8 @@ class Offer(Message):
     number: Number = 0
     held: Annotated[tuple[Line, ...], Field(max_length=2)] = ()
     signed: Annotated[tuple[SignedRevision, ...], Field(max_length=2)] = ()
-    failure: Failure | None = None
-    report: Report | None = None
+    failure: RevisionFailure | None = None
+    report: HostReport | None = None
 
 
 class Progress(Offer):
@@ -215,13 +215,13 @@ class Progress(Offer):
     """
 
     nodes: tuple[Line, ...] = ()
-    reports: dict[Line, Report] = {}
+    reports: dict[Line, HostReport] = {}
     absent: dict[Line, Line] = {}
     is_past_trial: bool = False
     checks: tuple[RolloutCheck, ...] = ()
 
 
-class Preview(Message):
+class Preview(JsonMessage):
     """A node's answer to a draft.
 
     Attributes:
@@ -241,7 +241,7 @@ class Preview(Message):
     names_after: Names = ()
 
 
-class HistoryRow(Message):
+class HistoryRow(JsonMessage):
     """One revision in ``kvtierctl history``. ``outcome`` is "taken", "failed" or "withdrawn"."""
 
     number: Number
@@ -253,13 +253,13 @@ class HistoryRow(Message):
     why: Line = ""
 
 
-class HistoryQuery(Message):
+class HistoryQuery(JsonMessage):
     """Asks a node for its history, and for the revision with this number, if any."""
 
     number: Number = 0
 
 
-class History(Message):
+class History(JsonMessage):
     """The revisions that a node keeps, oldest first."""
 
     rows: tuple[HistoryRow, ...] = ()

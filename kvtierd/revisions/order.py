@@ -7,21 +7,21 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from kvtierd.revisions.model import Report, Stage
+from kvtierd.revisions.model import HostReport, HostStage
 from kvtierd.rollout.verdict.checks import RolloutVerdict
 
 
-def find_first_hosts(reports: Mapping[str, Report], absent: Collection[str] = ()) -> list[str]:
+def find_first_hosts(reports: Mapping[str, HostReport], absent: Collection[str] = ()) -> list[str]:
     """Returns the hosts that try the revision now, or are to begin. Without any, all hosts follow.
 
     Each changed unit is tried once, on one host at a time and on those that are tied to it. An absent host is passed
     over, but what it has tried still counts.
     """
     present = {name: report for name, report in reports.items() if name not in absent}
-    first = {name for name, report in present.items() if report.stage is Stage.TRYING}
-    waiting = {name: report.effect for name, report in present.items() if report.stage is Stage.WAITING}
+    first = {name for name, report in present.items() if report.stage is HostStage.TRYING}
+    waiting = {name: report.effect for name, report in present.items() if report.stage is HostStage.WAITING}
     if not first:
-        past_trial = [report for report in reports.values() if report.stage in {Stage.FOLLOWING, Stage.DONE}]
+        past_trial = [report for report in reports.values() if report.stage in {HostStage.FOLLOWING, HostStage.DONE}]
         tried = {unit for report in past_trial for unit in report.effect.units}
         ranks = [
             (effect.removes_units, -len(untried), name)
@@ -38,24 +38,24 @@ def find_first_hosts(reports: Mapping[str, Report], absent: Collection[str] = ()
 
 
 def find_awaited_hosts(
-    names: Collection[str], reports: Mapping[str, Report], absent: Collection[str]
+    names: Collection[str], reports: Mapping[str, HostReport], absent: Collection[str]
 ) -> list[str]:
     """Returns the hosts that must still say what the revision changes there, or else those that try it first."""
     unchecked = [
         name
         for name in names
-        if name not in absent and (name not in reports or reports[name].stage is Stage.CHECKING)
+        if name not in absent and (name not in reports or reports[name].stage is HostStage.CHECKING)
     ]
     return unchecked or find_first_hosts(reports, absent)
 
 
-def has_ended(names: Collection[str], reports: Mapping[str, Report], absent: Collection[str]) -> bool:
+def has_ended(names: Collection[str], reports: Mapping[str, HostReport], absent: Collection[str]) -> bool:
     """Returns whether each host that answers is done, or can go no further by itself."""
     return all(name in reports and reports[name].has_ended for name in names if name not in absent)
 
 
 def combine_verdicts(
-    names: Collection[str], reports: Mapping[str, Report], absent: Collection[str]
+    names: Collection[str], reports: Mapping[str, HostReport], absent: Collection[str]
 ) -> tuple[RolloutVerdict, str]:
     """Returns the verdict on the whole cluster and its reason. An absent host counts only for what no other has run."""
     if bad := _reasons(reports, RolloutVerdict.BAD):
@@ -63,7 +63,7 @@ def combine_verdicts(
     # A stopped host proves nothing, which matters only if no other has run the change.
     running = {name: report for name, report in reports.items() if report.effect.units} or reports
     doubts = _reasons(running, RolloutVerdict.UNPROVEN)
-    run = {unit for report in reports.values() if report.stage is Stage.DONE for unit in report.effect.units}
+    run = {unit for report in reports.values() if report.stage is HostStage.DONE for unit in report.effect.units}
     for name in names:
         report = reports.get(name)
         if name in absent:
@@ -80,5 +80,5 @@ def combine_verdicts(
     return next(passed, RolloutVerdict.UNCHANGED), ""
 
 
-def _reasons(reports: Mapping[str, Report], verdict: RolloutVerdict) -> list[str]:
+def _reasons(reports: Mapping[str, HostReport], verdict: RolloutVerdict) -> list[str]:
     return [f"{name}: {report.detail}" for name, report in reports.items() if report.verdict is verdict]

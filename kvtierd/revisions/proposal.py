@@ -18,7 +18,7 @@ from kvtierd.revisions.model import (
     Content,
     Preview,
     Progress,
-    Revision,
+    ClusterRevision,
 )
 from kvtierd.revisions.order import has_ended
 
@@ -34,7 +34,7 @@ class Head:
     """
 
     number: int = 0
-    revision: Revision | None = None
+    revision: ClusterRevision | None = None
     progress: tuple[Progress, ...] = ()
 
     @property
@@ -92,8 +92,8 @@ def find_lost_names(previews: Mapping[str, Preview]) -> list[str]:
 
 
 def complete_revision(
-    draft: Revision, number: int, previews: Mapping[str, Preview], changes: list[str]
-) -> Revision:
+    draft: ClusterRevision, number: int, previews: Mapping[str, Preview], changes: list[str]
+) -> ClusterRevision:
     """Returns the draft as the revision to sign. Raises ``ClusterError`` if a host would refuse it, or lose its edits."""
     _refuse_obstacles(previews)
     known = draft.known_files or _find_common_file(previews)
@@ -101,7 +101,7 @@ def complete_revision(
         _refuse_own_edits(previews, known, draft.content.text)
     if len(changes) > MAX_CHANGES:
         changes = [*changes[: MAX_CHANGES - 1], f"and {len(changes) - MAX_CHANGES + 1} more"]
-    return Revision.model_validate(dict(draft) | {"number": number, "changes": changes, "known_files": known})
+    return ClusterRevision.model_validate(dict(draft) | {"number": number, "changes": changes, "known_files": known})
 
 
 def _find_common_file(previews: Mapping[str, Preview]) -> tuple[str, ...]:

@@ -24,9 +24,9 @@ from kvtierd.revisions.model import (
     HistoryQuery,
     Offer,
     Progress,
-    Revision,
+    ClusterRevision,
     SignedRevision,
-    Stage,
+    HostStage,
 )
 from kvtierd.revisions.order import find_awaited_hosts
 from kvtierd.revisions.signature import verify_revision
@@ -74,7 +74,7 @@ class RevisionService:
         self.ledger.on_change(self.run_round)
 
     @property
-    def _revision(self) -> Revision | None:
+    def _revision(self) -> ClusterRevision | None:
         return self.ledger.revision if self._node.membership.is_clustered else None
 
     def run_round(self) -> None:
@@ -110,7 +110,7 @@ class RevisionService:
         if not own.has_ended:
             reports[self._node.name] = own.model_copy(update={"detail": self._follower.waits_for})
         is_halted = self.ledger.entry.failure is not None or self.ledger.has_rival
-        has_followers = any(r.stage in {Stage.FOLLOWING, Stage.DONE} for r in reports.values())
+        has_followers = any(r.stage in {HostStage.FOLLOWING, HostStage.DONE} for r in reports.values())
         is_trial_over = own.is_settled or not find_awaited_hosts(exchange.names, reports, absent)
         return Progress(
             **dict(self.ledger.offer(asked)),
@@ -168,7 +168,7 @@ class RevisionService:
                     subject=peer,
                 )
 
-    def _why_host_differs(self, revision: Revision) -> Problem | None:
+    def _why_host_differs(self, revision: ClusterRevision) -> Problem | None:
         """Returns the problem that this host stays away from the cluster's settings; a wait for its turn is none."""
         report = self.ledger.report
         name = f"revision {revision.number}"
@@ -184,7 +184,7 @@ class RevisionService:
             return DIFFERS(
                 f"this host does not run {name}", cause=cause, hint=f"run {_SIGN_AGAIN}", subject=name
             )
-        if report.stage is not Stage.DONE or self.number_in_force() is not None:
+        if report.stage is not HostStage.DONE or self.number_in_force() is not None:
             return None
         if report.verdict is RolloutVerdict.BAD and not is_withdrawn:
             return DIFFERS(
@@ -201,10 +201,10 @@ class RevisionService:
         stage = self.ledger.report.stage
         if self.ledger.is_withdrawn:
             doing = "takes back"
-        elif stage is Stage.WAITING and not self._follower.waits_for:
+        elif stage is HostStage.WAITING and not self._follower.waits_for:
             return []  # a problem says why
         else:
-            doing = {Stage.TRYING: "tries", Stage.FOLLOWING: "applies"}.get(stage, "has yet to take")
+            doing = {HostStage.TRYING: "tries", HostStage.FOLLOWING: "applies"}.get(stage, "has yet to take")
         return [
             ": ".join(
                 filter(None, (f"this host {doing} revision {revision.number}", self._follower.waits_for))

@@ -8,13 +8,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 from kvtierd.errors import ClusterError
-from kvtierd.revisions.model import MAX_PAYLOAD_CHARS, Revision, SignedRevision
+from kvtierd.revisions.model import MAX_PAYLOAD_CHARS, ClusterRevision, SignedRevision
 
 # No certificate begins like this, so the CA's signature on the one is never valid for the other.
 _PURPOSE = b"kvtierd revision 1\n"
 
 
-def sign_revision(revision: Revision, sign: Callable[[bytes], bytes]) -> SignedRevision:
+def sign_revision(revision: ClusterRevision, sign: Callable[[bytes], bytes]) -> SignedRevision:
     """Returns the revision with the signature that ``sign`` makes. Raises ``ClusterError`` if it is too large."""
     payload = base64.b64encode(zlib.compress(revision.encode()))
     if len(payload) > MAX_PAYLOAD_CHARS:
@@ -39,7 +39,7 @@ def is_signed_by(signed: SignedRevision, ca_file: Path) -> bool:
     return verify_signature(ca_file, _PURPOSE + signed.payload.encode(), signature)
 
 
-def verify_revision(signed: SignedRevision, ca_file: Path, cluster: str) -> Revision:
+def verify_revision(signed: SignedRevision, ca_file: Path, cluster: str) -> ClusterRevision:
     """Returns the revision if a CA of this file has signed it for this cluster. Raises ``ClusterError``."""
     if not is_signed_by(signed, ca_file):
         raise ClusterError(
@@ -56,6 +56,6 @@ def verify_revision(signed: SignedRevision, ca_file: Path, cluster: str) -> Revi
     return revision
 
 
-def unpack_revision(signed: SignedRevision) -> Revision:
+def unpack_revision(signed: SignedRevision) -> ClusterRevision:
     """Returns a revision whose signature has been checked before. What a peer has sent could unpack to any size."""
-    return Revision.decode(zlib.decompress(base64.b64decode(signed.payload)))
+    return ClusterRevision.decode(zlib.decompress(base64.b64decode(signed.payload)))

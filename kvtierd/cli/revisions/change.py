@@ -20,13 +20,13 @@ from kvtierd.cli.apply_text import cost_lines, setting_lines
 from kvtierd.cli.common import is_interactive, operator_name, print_json, print_text, warn
 from kvtierd.cli.interruption import set_interrupt_notice
 from kvtierd.cli.revisions.nodes import ClusterNodes, find_cluster_file
-from kvtierd.cli.revisions.wait import Outcome, wait_for_outcome
+from kvtierd.cli.revisions.wait import RevisionOutcome, wait_for_outcome
 from kvtierd.cluster.certificates.bundle import can_operators_read
 from kvtierd.control.messages import message_dict
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError, KvtierError, SettingsError, UsageError
 from kvtierd.revisions.main_file import text_of
-from kvtierd.revisions.model import DRAFT_NUMBER, Content, Preview, Report, Revision, Stage
+from kvtierd.revisions.model import DRAFT_NUMBER, Content, Preview, HostReport, ClusterRevision, HostStage
 from kvtierd.revisions.order import find_first_hosts
 from kvtierd.revisions.proposal import Head, complete_revision, find_lost_names, is_signed_already
 from kvtierd.rollout.verdict.checks import RolloutVerdict, Thresholds
@@ -154,9 +154,9 @@ class _ClusterChange:
             is_under_way = revision is not head.revision or head.is_under_way
             self._finish("kvtierctl status --cluster shows how far it is" if is_under_way else "")
 
-    def _make_draft(self, head: Head, content: Content, *, is_rollback: bool) -> Revision:
+    def _make_draft(self, head: Head, content: Content, *, is_rollback: bool) -> ClusterRevision:
         options = self._options
-        return Revision(
+        return ClusterRevision(
             cluster=self.nodes.name,
             number=DRAFT_NUMBER,
             nonce=secrets.token_hex(16),
@@ -191,8 +191,8 @@ class _ClusterChange:
             )
 
     def _confirm(
-        self, revision: Revision, previews: Mapping[str, Preview], costs: Mapping[str, pb.ReloadReply]
-    ) -> Revision:
+        self, revision: ClusterRevision, previews: Mapping[str, Preview], costs: Mapping[str, pb.ReloadReply]
+    ) -> ClusterRevision:
         """Asks what ``apply`` asks on one host, and returns the revision with the names that it may retire."""
         options = self._options
         may_ask = not options.yes and not options.as_json and is_interactive()
@@ -215,7 +215,7 @@ class _ClusterChange:
                 )
         return revision.model_copy(update={"retired_names": tuple({*options.retired_names, *lost_names})})
 
-    def _hand_over(self, revision: Revision) -> None:
+    def _hand_over(self, revision: ClusterRevision) -> None:
         signed = self.nodes.sign(revision)
         way_back = ", and takes itself back if it proves bad" if revision.takes_back else ""
         verb = "rollback" if revision.is_rollback else "apply"
@@ -226,7 +226,7 @@ class _ClusterChange:
         self.nodes.hand_over(signed)
         self._print(f"revision {revision.number} is signed, and the nodes pass it on")
 
-    def _wait(self, revision: Revision) -> None:
+    def _wait(self, revision: ClusterRevision) -> None:
         """Waits for the verdict and for a withdrawal, prints both, and raises ``typer.Exit``."""
         outcome = wait_for_outcome(self.nodes, revision, self._options.limits, is_quiet=self._options.as_json)
         self._print(*outcome.lines())
@@ -280,14 +280,14 @@ def _describe_change(
     for rows, names in hosts_by_cost.items():
         lines += [f"on {join_names(names, at_most=8)}:", *(rows or ["  no unit changes"])]
     waiting = {
-        name: Report(revision_id="", stage=Stage.WAITING, effect=previews[name].effect) for name in costs
+        name: HostReport(revision_id="", stage=HostStage.WAITING, effect=previews[name].effect) for name in costs
     }
     if first := find_first_hosts(waiting):
         lines.append(f"it is tried first on {join_names(first)}")
     return lines
 
 
-def _describe_what_stays(revision: Revision, outcome: Outcome) -> str:
+def _describe_what_stays(revision: ClusterRevision, outcome: RevisionOutcome) -> str:
     if outcome.way_back is not None:
         if outcome.way_back.verdict in {RolloutVerdict.BAD, RolloutVerdict.UNPROVEN}:
             return f"revision {revision.number} is withdrawn, but the way back is not finished: {outcome.way_back.why}"

@@ -21,11 +21,11 @@ from kvtierd.revisions.model import (
     MAX_NUMBER,
     History,
     HistoryQuery,
-    Message,
+    JsonMessage,
     Offer,
     Preview,
     Progress,
-    Revision,
+    ClusterRevision,
     SignedRevision,
 )
 from kvtierd.revisions.proposal import Head
@@ -36,7 +36,7 @@ CALL_SECONDS = 5.0
 PREVIEW_SECONDS = 330.0  # a little more than a node gives its planner
 CLUSTER_FILE = "kvtierd.toml"
 ONLY_ASKS = Offer(number=MAX_NUMBER)  # no node has a newer revision to send
-_M = TypeVar("_M", bound=Message)
+_M = TypeVar("_M", bound=JsonMessage)
 
 
 def find_cluster_file(settings: Path | None, ca: Path) -> Path:
@@ -101,12 +101,12 @@ class ClusterNodes:
         """Returns how far these nodes see the newest revision. Raises ``ClusterError`` if none answers."""
         return self._call(names, "ExchangeRevision", ONLY_ASKS, Progress)
 
-    def preview(self, draft: Revision) -> dict[str, Preview]:
+    def preview(self, draft: ClusterRevision) -> dict[str, Preview]:
         """Returns what the draft would do on each node that answers. Raises ``ClusterError`` if none does."""
         signed = sign_revision(draft, self._authority.sign)
         return self._call(self.answering, "PreviewRevision", signed, Preview, PREVIEW_SECONDS)
 
-    def sign(self, revision: Revision) -> SignedRevision:
+    def sign(self, revision: ClusterRevision) -> SignedRevision:
         return sign_revision(revision, self._authority.sign)
 
     def hand_over(self, signed: SignedRevision) -> None:
@@ -123,11 +123,11 @@ class ClusterNodes:
     def ask_histories(self) -> dict[str, History]:
         return self._call(self._channels, "RevisionHistory", HistoryQuery(), History)
 
-    def fetch(self, number: int) -> Revision | None:
+    def fetch(self, number: int) -> ClusterRevision | None:
         """Returns the revision with this number from the first node that keeps it."""
         return next(filter(None, (self._fetch_from(name, number) for name in self.answering)), None)
 
-    def _fetch_from(self, name: str, number: int) -> Revision | None:
+    def _fetch_from(self, name: str, number: int) -> ClusterRevision | None:
         """Returns the node's revision with this number; ``None`` unless this CA has signed it as that."""
         with contextlib.suppress(ClusterError):
             signed = self._call([name], "RevisionHistory", HistoryQuery(number=number), History)[name].signed
@@ -140,7 +140,7 @@ class ClusterNodes:
         self,
         names: Collection[str],
         method: str,
-        body: Message,
+        body: JsonMessage,
         reply: type[_M],
         seconds: float = CALL_SECONDS,
     ) -> dict[str, _M]:

@@ -13,7 +13,7 @@ from kvtierd.base.wording import join_names
 from kvtierd.cli.progress import ProgressLine
 from kvtierd.cli.revisions.nodes import ClusterNodes
 from kvtierd.errors import ClusterError
-from kvtierd.revisions.model import Progress, Report, Revision, Stage
+from kvtierd.revisions.model import Progress, HostReport, ClusterRevision, HostStage
 from kvtierd.revisions.order import combine_verdicts, has_ended
 from kvtierd.rollout.verdict.checks import RolloutCheck, RolloutVerdict, Thresholds
 
@@ -23,7 +23,7 @@ MAX_WINDOWS = 4  # of a trial, beside its warm-up
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Outcome:
+class RevisionOutcome:
     """How a revision has ended.
 
     Attributes:
@@ -36,7 +36,7 @@ class Outcome:
     why: str
     hosts: Mapping[str, str]
     checks: Mapping[str, Sequence[RolloutCheck]] = dataclasses.field(default_factory=dict)
-    way_back: Outcome | None = None
+    way_back: RevisionOutcome | None = None
 
     def lines(self) -> list[str]:
         lines = []
@@ -57,8 +57,8 @@ class Outcome:
 
 
 def wait_for_outcome(
-    nodes: ClusterNodes, revision: Revision, limits: Thresholds, *, is_quiet: bool
-) -> Outcome:
+    nodes: ClusterNodes, revision: ClusterRevision, limits: Thresholds, *, is_quiet: bool
+) -> RevisionOutcome:
     """Waits until every host that answers has ended, also with a way back. Raises ``ClusterError``.
 
     Each host keeps to the revision's limits by itself. A timeout that the operator has given also ends this wait.
@@ -84,7 +84,7 @@ def wait_for_outcome(
     return _judge_progress(progress, revision, _collect_checks(nodes, progress, revision))
 
 
-def _ask_any_node(nodes: ClusterNodes, revision: Revision) -> Progress:
+def _ask_any_node(nodes: ClusterNodes, revision: ClusterRevision) -> Progress:
     """Returns the view of the first node that holds the revision. Raises ``ClusterError`` if it can no longer end."""
     deadline = time.monotonic() + NO_NODE_SECONDS
     while time.monotonic() < deadline:
@@ -112,7 +112,7 @@ def _ask_any_node(nodes: ClusterNodes, revision: Revision) -> Progress:
 
 
 def _collect_checks(
-    nodes: ClusterNodes, progress: Progress, revision: Revision
+    nodes: ClusterNodes, progress: Progress, revision: ClusterRevision
 ) -> dict[str, Sequence[RolloutCheck]]:
     first = {name for name, report in progress.reports.items() if report.has_tried}
     first |= {progress.failure.node} if progress.failure else set()
@@ -123,14 +123,14 @@ def _collect_checks(
 
 
 def _judge_progress(
-    progress: Progress, revision: Revision, checks: Mapping[str, Sequence[RolloutCheck]]
-) -> Outcome:
+    progress: Progress, revision: ClusterRevision, checks: Mapping[str, Sequence[RolloutCheck]]
+) -> RevisionOutcome:
     hosts = {name: _describe_host(progress, name) for name in progress.nodes}
     verdict, why = combine_verdicts(progress.nodes, progress.reports, progress.absent)
     if progress.failure is None:
-        return Outcome(verdict, why, hosts, checks)
-    way_back = Outcome(verdict, why, hosts) if revision.takes_back else None
-    return Outcome(
+        return RevisionOutcome(verdict, why, hosts, checks)
+    way_back = RevisionOutcome(verdict, why, hosts) if revision.takes_back else None
+    return RevisionOutcome(
         RolloutVerdict.BAD, f"{progress.failure.node}: {progress.failure.why}", hosts, checks, way_back
     )
 
@@ -140,11 +140,11 @@ def _describe_host(progress: Progress, name: str) -> str:
     has_failed_here = progress.failure is not None and progress.failure.node == name
     if name in progress.absent and not (report and report.has_ended):
         return f"left out: {progress.absent[name]}"
-    if report is None or report.stage in {Stage.CHECKING, Stage.WAITING}:
+    if report is None or report.stage in {HostStage.CHECKING, HostStage.WAITING}:
         return "has not taken it"
     if report.obstacle is not None:
         return f"blocked: {report.obstacle.message}"
-    if report.stage is not Stage.DONE:
+    if report.stage is not HostStage.DONE:
         return "bad" if has_failed_here and not report.is_way_back else "is not finished"
     if report.is_way_back:
         return (
@@ -159,11 +159,11 @@ def _describe_progress(progress: Progress) -> str:
     if progress.failure is not None:
         busy = [name for name, report in present.items() if not report.has_ended]
         return f"it has failed on {progress.failure.node}, and is being taken back on {join_names(busy) or 'all hosts'}"
-    for stage, doing in ((Stage.TRYING, "it is tried on"), (Stage.FOLLOWING, "it is applied on")):
+    for stage, doing in ((HostStage.TRYING, "it is tried on"), (HostStage.FOLLOWING, "it is applied on")):
         if at_work := {name: report for name, report in present.items() if report.stage is stage}:
             return ": ".join(filter(None, (f"{doing} {join_names(list(at_work))}", _first_detail(at_work))))
     return "the hosts check it"
 
 
-def _first_detail(reports: Mapping[str, Report]) -> str:
+def _first_detail(reports: Mapping[str, HostReport]) -> str:
     return next((report.detail for report in reports.values() if report.detail), "")

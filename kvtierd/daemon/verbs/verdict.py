@@ -13,7 +13,7 @@ from kvtierd.control.wire import SIGN_OF_LIFE_SECONDS
 from kvtierd.errors import KvtierError, UsageError
 from kvtierd.node.state import Node
 from kvtierd.rollout.settings_recorder import SettingsRecorder
-from kvtierd.rollout.verdict.checks import Judgement, RolloutCheck, RolloutResult, RolloutVerdict
+from kvtierd.rollout.verdict.checks import ChangeJudgement, RolloutCheck, RolloutResult, RolloutVerdict
 from kvtierd.rollout.verdict.judge import ChangeJudge
 from kvtierd.rollout.verdict.readiness import check_lost_names
 from kvtierd.rollout.verdict.wire import judgement_to_wire, limits_from_wire
@@ -56,18 +56,18 @@ class VerdictVerbs:
             if updates.empty():  # or the queue of a client that has stopped reading would grow
                 send(pb.VerdictUpdate(progress=text))
 
-        async def judge() -> Judgement:
+        async def judge() -> ChangeJudgement:
             preview = pb.ReloadReply()
             if resumed is not None:
                 if superseded := await self._check_superseded(resumed):
-                    return Judgement(RolloutVerdict.UNPROVEN, [superseded], resumed.reply)
+                    return ChangeJudgement(RolloutVerdict.UNPROVEN, [superseded], resumed.reply)
             elif thresholds.window_seconds or withhold_loss:
                 # A refusal comes again from the apply, which also leaves it in the status.
                 with suppress_and_log("preview the change", KvtierError):
                     preview = await self.preview()
             if withhold_loss and (loss := check_lost_names(preview, retired_names)):
                 send(pb.VerdictUpdate(applied=self._describe_withheld(preview)))
-                return Judgement(RolloutVerdict.BAD, [loss], preview)
+                return ChangeJudgement(RolloutVerdict.BAD, [loss], preview)
             return await self.judge.judge_change(
                 preview,
                 lambda: self._apply(retired_names, send) if resumed is None else self._resume(resumed),

@@ -67,7 +67,7 @@ class RolloutCheck:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Judgement:
+class ChangeJudgement:
     """The verdict on a change, its checks, and what the apply has done. No verdict follows from ``warnings``."""
 
     verdict: RolloutVerdict

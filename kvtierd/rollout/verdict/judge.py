@@ -15,7 +15,7 @@ from kvtierd.errors import StateError
 from kvtierd.rollout.verdict import readiness
 from kvtierd.rollout.verdict.change_state import ChangeState, NodeReading, has_unit_or_file_changes
 from kvtierd.rollout.verdict.checks import (
-    Judgement,
+    ChangeJudgement,
     RolloutCheck,
     RolloutResult,
     RolloutVerdict,
@@ -55,7 +55,7 @@ class ChangeJudge:
         retired_names: Sequence[str] = (),
         on_progress: Callable[[str], None],
         is_rollback: bool = False,
-    ) -> Judgement:
+    ) -> ChangeJudgement:
         """Measures the traffic if ``preview`` changes something, awaits ``apply``, and returns the verdict.
 
         It may be cancelled at any await; ``apply`` must shield itself. An error of ``apply`` passes through.
@@ -72,7 +72,7 @@ class ChangeJudge:
         reply = await watch.apply(apply)
         change_number = self._recorder.refreshed_history().change
         if loss := readiness.check_lost_names(reply, retired_names):
-            judgement = Judgement(RolloutVerdict.BAD, [loss], reply)
+            judgement = ChangeJudgement(RolloutVerdict.BAD, [loss], reply)
         else:
             judgement = await watch.wait_for_verdict(
                 compares_traffic=compares_traffic, is_rollback=is_rollback
@@ -81,7 +81,7 @@ class ChangeJudge:
             return judgement
         return await self._record(judgement, change_number)
 
-    async def _record(self, judgement: Judgement, change_number: int) -> Judgement:
+    async def _record(self, judgement: ChangeJudgement, change_number: int) -> ChangeJudgement:
         """Saves the verdict in the settings history. Returns the judgement, with a warning if the write has failed."""
         is_bad = judgement.verdict == RolloutVerdict.BAD
         try:
@@ -130,7 +130,7 @@ class _ChangeWatch:
         self._change = await apply()
         return self._change
 
-    async def wait_for_verdict(self, *, compares_traffic: bool, is_rollback: bool) -> Judgement:
+    async def wait_for_verdict(self, *, compares_traffic: bool, is_rollback: bool) -> ChangeJudgement:
         """Waits for the units, and then compares the traffic with the baseline if that is asked for."""
         state, checks = await self._wait_ready()
         if verdict_of(checks) != RolloutVerdict.GOOD:
@@ -155,12 +155,12 @@ class _ChangeWatch:
 
     def _conclude(
         self, checks: list[RolloutCheck], passed: RolloutVerdict = RolloutVerdict.GOOD
-    ) -> Judgement:
+    ) -> ChangeJudgement:
         """Returns the judgement by these checks, whose verdict is ``passed`` if all have passed."""
         state = self._read()
         checks = [readiness.without_false_blame(state, check) for check in checks]
         warnings = tuple(readiness.describe_key_outages(state))
-        return Judgement(verdict_of(checks, passed), checks, self._change, warnings)
+        return ChangeJudgement(verdict_of(checks, passed), checks, self._change, warnings)
 
     def _read(self) -> ChangeState:
         return ChangeState(self._before, self._change, self._sources.read())

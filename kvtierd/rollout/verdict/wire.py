@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.rollout.verdict.checks import Judgement, RolloutCheck, RolloutResult, RolloutVerdict, Thresholds
+from kvtierd.rollout.verdict.checks import ChangeJudgement, RolloutCheck, RolloutResult, RolloutVerdict, Thresholds
 
 
 def limits_to_wire(limits: Thresholds) -> pb.VerdictLimits:
@@ -18,13 +18,13 @@ def limits_from_wire(message: pb.VerdictLimits) -> Thresholds:
     )
 
 
-def judgement_to_wire(judgement: Judgement) -> pb.ChangeVerdict:
+def judgement_to_wire(judgement: ChangeJudgement) -> pb.ChangeVerdict:
     """Returns the judgement without its reply."""
     checks = [pb.VerdictCheck(**dataclasses.asdict(check)) for check in judgement.checks]
     return pb.ChangeVerdict(verdict=judgement.verdict, checks=checks, warnings=judgement.warnings)
 
 
-def judgement_from_wire(message: pb.ChangeVerdict, reply: pb.ReloadReply) -> Judgement:
+def judgement_from_wire(message: pb.ChangeVerdict, reply: pb.ReloadReply) -> ChangeJudgement:
     checks = [
         RolloutCheck(
             check.name,
@@ -37,7 +37,7 @@ def judgement_from_wire(message: pb.ChangeVerdict, reply: pb.ReloadReply) -> Jud
         )
         for check in message.checks
     ]
-    return Judgement(RolloutVerdict(message.verdict), checks, reply, tuple(message.warnings))
+    return ChangeJudgement(RolloutVerdict(message.verdict), checks, reply, tuple(message.warnings))
 
 
 def _figure(value: float) -> float:

@@ -36,7 +36,7 @@ from kvtierd.rollout.good_settings import (
 from kvtierd.rollout.records import RolloutRecord
 from kvtierd.rollout.revision import Contents, Revision
 from kvtierd.rollout.settings_recorder import SettingsRecorder
-from kvtierd.rollout.verdict.checks import Judgement, RolloutVerdict
+from kvtierd.rollout.verdict.checks import ChangeJudgement, RolloutVerdict
 from kvtierd.rollout.verdict.judge import ChangeJudge
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy
@@ -90,7 +90,7 @@ class Lab:
         meanwhile, self.meanwhile = self.meanwhile, None
         if meanwhile is not None:
             await meanwhile()
-        return Judgement(self.verdicts.pop(0) if len(self.verdicts) > 1 else self.verdicts[0], [], reply)
+        return ChangeJudgement(self.verdicts.pop(0) if len(self.verdicts) > 1 else self.verdicts[0], [], reply)
 
     async def apply(self, high=None, *, proves=True):
         if high:

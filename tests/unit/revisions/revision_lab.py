@@ -2,7 +2,7 @@
 
 import secrets
 
-from kvtierd.revisions.model import Content, Revision
+from kvtierd.revisions.model import Content, ClusterRevision
 from kvtierd.rollout.verdict.checks import Thresholds
 
 LIMITS = Thresholds(60, 0, 0, 1, 0, 1, 0)
@@ -18,4 +18,4 @@ def make_revision(number, text="[pool]\n", **fields):
         "earlier": Content(number=max(number - 1, 0)),
         "limits": LIMITS,
     }
-    return Revision(number=number, **values | fields)
+    return ClusterRevision(number=number, **values | fields)

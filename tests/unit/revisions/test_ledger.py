@@ -22,7 +22,7 @@ from kvtierd.cluster.v1 import peers_pb2, peers_pb2_grpc
 from kvtierd.errors import ClusterError
 from kvtierd.revisions import ledger as ledger_module
 from kvtierd.revisions.ledger import KEPT_REVISIONS, LATE_FAILURE_SECONDS, Ledger
-from kvtierd.revisions.model import Content, Failure, History, Offer, SignedRevision, Stage
+from kvtierd.revisions.model import Content, RevisionFailure, History, Offer, SignedRevision, HostStage
 from kvtierd.revisions.signature import sign_revision
 from tests.unit.cluster import peer_lab
 from tests.unit.revisions.revision_lab import make_revision
@@ -113,11 +113,11 @@ async def test_a_cluster_that_is_made_anew_with_another_ca_begins_at_1_again(key
 async def test_the_way_back_lapses_after_the_rollout(keys, node, monkeypatch, later_seconds, is_withdrawn):
     ledger = Ledger(node)
     signed = await offer(ledger, make_revision(1, takes_back=True), keys.ca)
-    await ledger.update_report(stage=Stage.DONE, is_settled=True)
+    await ledger.update_report(stage=HostStage.DONE, is_settled=True)
     monkeypatch.setattr(
         ledger_module, "unix_seconds", lambda: ledger.entry.settled_unix_seconds + later_seconds
     )
-    await ledger.accept(Offer(failure=Failure(revision_id=signed.id, node="b", why="it says so")))
+    await ledger.accept(Offer(failure=RevisionFailure(revision_id=signed.id, node="b", why="it says so")))
     assert ledger.is_withdrawn == is_withdrawn
 
 

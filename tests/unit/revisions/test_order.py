@@ -2,20 +2,20 @@
 
 import pytest
 
-from kvtierd.revisions.model import Effect, Obstacle, Report, Stage
+from kvtierd.revisions.model import Effect, Obstacle, HostReport, HostStage
 from kvtierd.revisions.order import combine_verdicts, find_awaited_hosts, find_first_hosts, has_ended
 
 
-def host(*units, stage=Stage.WAITING, ties=(), removes=False, **fields):
+def host(*units, stage=HostStage.WAITING, ties=(), removes=False, **fields):
     effect = Effect(units=units, ties=ties, removes_units=removes)
-    return Report(revision_id="r", stage=stage, effect=effect, **fields)
+    return HostReport(revision_id="r", stage=stage, effect=effect, **fields)
 
 
 def done(*units, verdict="ready"):
-    return host(*units, stage=Stage.DONE, verdict=verdict, detail="its reason")
+    return host(*units, stage=HostStage.DONE, verdict=verdict, detail="its reason")
 
 
-BLOCKED = host("chat", stage=Stage.BLOCKED, obstacle=Obstacle(code="c", message="it has edits"))
+BLOCKED = host("chat", stage=HostStage.BLOCKED, obstacle=Obstacle(code="c", message="it has edits"))
 
 
 @pytest.mark.parametrize(
@@ -27,14 +27,14 @@ BLOCKED = host("chat", stage=Stage.BLOCKED, obstacle=Obstacle(code="c", message=
         pytest.param({"a": host(), "b": host()}, (), [], id="nothing to try"),
         pytest.param({"a": host("chat"), "b": host("chat", "coder")}, (), ["b"], id="the most units"),
         pytest.param(
-            {"a": host("chat"), "b": host("chat", stage=Stage.TRYING)}, (), ["b"], id="one has begun"
+            {"a": host("chat"), "b": host("chat", stage=HostStage.TRYING)}, (), ["b"], id="one has begun"
         ),
         pytest.param({"a": done("chat"), "b": host("chat")}, (), [], id="it has been tried"),
         pytest.param(
             {"a": done("chat"), "b": host("chat"), "c": host("coder")}, (), ["c"], id="the next unit"
         ),
         pytest.param(
-            {"a": host("chat", stage=Stage.TRYING), "b": host("chat")}, ("a",), ["b"], id="it has died"
+            {"a": host("chat", stage=HostStage.TRYING), "b": host("chat")}, ("a",), ["b"], id="it has died"
         ),
         pytest.param({"a": done("chat"), "b": host("chat")}, ("a",), [], id="it has died afterwards"),
         pytest.param({"a": BLOCKED, "b": host("chat")}, (), ["b"], id="it is blocked"),
@@ -57,7 +57,7 @@ def test_the_first_hosts(reports, absent, first):
 
 
 def test_nobody_begins_before_each_host_that_answers_has_checked():
-    reports = {"b": host("chat"), "c": host(stage=Stage.CHECKING)}
+    reports = {"b": host("chat"), "c": host(stage=HostStage.CHECKING)}
     assert find_awaited_hosts("abc", reports, absent=()) == ["a", "c"]
     assert find_awaited_hosts("abc", reports, absent="ac") == ["b"]
     assert not has_ended("abc", reports, absent="ac")
@@ -73,7 +73,7 @@ def test_nobody_begins_before_each_host_that_answers_has_checked():
         ({"a": done("chat", verdict="good"), "b": done("chat", verdict="bad")}, (), "bad"),
         ({"a": done("chat", verdict="unproven"), "b": done("chat")}, (), "unproven"),
         ({"a": done("chat"), "b": BLOCKED}, (), "unproven"),
-        ({"a": done("chat"), "b": host("chat", stage=Stage.FOLLOWING)}, (), "unproven"),
+        ({"a": done("chat"), "b": host("chat", stage=HostStage.FOLLOWING)}, (), "unproven"),
         pytest.param(
             {"a": done("chat"), "b": done(verdict="unproven")}, (), "ready", id="one host is stopped"
         ),
@@ -81,10 +81,10 @@ def test_nobody_begins_before_each_host_that_answers_has_checked():
             {"a": done(verdict="unchanged"), "b": done(verdict="unproven")}, (), "unproven", id="the only"
         ),
         pytest.param(
-            {"a": done("chat"), "b": host("chat", stage=Stage.TRYING)}, "b", "ready", id="one has died"
+            {"a": done("chat"), "b": host("chat", stage=HostStage.TRYING)}, "b", "ready", id="one has died"
         ),
         pytest.param(
-            {"a": done(), "b": host("chat", stage=Stage.TRYING)}, "b", "unproven", id="the only has died"
+            {"a": done(), "b": host("chat", stage=HostStage.TRYING)}, "b", "unproven", id="the only has died"
         ),
         pytest.param({"a": done("chat")}, "b", "ready", id="one is off"),
     ],
