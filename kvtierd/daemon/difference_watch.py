@@ -19,6 +19,7 @@ from kvtierd.daemon.host_differences import MissingEngine
 from kvtierd.gateway.workers import EngineEntry
 from kvtierd.node.gateway_keys import GatewayKeys
 from kvtierd.node.state import Node
+from kvtierd.plan.engines.identity import short_hash
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.units import engine_id
 
@@ -117,7 +118,11 @@ class DifferenceWatch:
                 spans_hosts = bool(self._node.spanned_nodes(spec))
                 placed = placed._replace(served_name=to_short_line(spec.setup.model), spans_hosts=spans_hosts)
             if is_here and (run := running.get(placed.unit)) is not None:
-                placed = placed._replace(served_name=run.model, weights_digest=run.weights_digest)
+                # Weights without files to sample have no digest, but the operator may have named them.
+                keys = self._node.supervisor.running_spec(spec).kv_keys if spec is not None else None
+                runs_by_id = bool(keys.stated) if keys is not None else run.weights == engine.weights_id
+                digest = short_hash(run.weights) if runs_by_id else run.weights_digest
+                placed = placed._replace(served_name=run.model, weights_digest=digest)
             yield placed
 
     def _update_key_match(self, peers: Mapping[str, NodeFacts]) -> None:

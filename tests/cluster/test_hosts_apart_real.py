@@ -8,7 +8,7 @@ from tests.support.gateway_lab import wait_for_workers
 from tests.support.nodes import gateway_ports
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 
 APPLY = ("apply", "--wait", "--window", "0")
 
@@ -38,7 +38,7 @@ def wait_for_codes(node, expected):
         nodes = node.client.cluster_status().nodes
         return {(each.name, record.code) for each in nodes for record in each.problem_records}
 
-    wait_until(lambda: codes() == expected, 40, lambda: node.kvtierctl("status", "--cluster").stdout, 0.5)
+    wait_until(lambda: codes() == expected, 40, lambda: str(codes()), 0.5)
     done = node.kvtierctl("status", "--cluster")
     print(done.stdout)
     assert done.returncode == bool(expected), done.stdout
@@ -109,7 +109,7 @@ def test_a_dead_host_that_is_out_raises_no_alarm_until_a_model_has_no_engine(lab
         lab[name].start_daemon()
     master = lab.master()
     wait_for_codes(lab["b"], set())
-    lab["a"].kvtierctl("stop", "coder", "--force")
+    kvtierctl(lab["a"], "stop", "coder")
     wait_for_codes(lab["b"], {(master, "cluster.model-out")})
     kvtierctl(lab["a"], "start", "coder", "--wait")
 
