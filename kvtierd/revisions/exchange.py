@@ -16,7 +16,7 @@ from kvtierd.base.tasks import BackgroundTasks, wait_for_event
 from kvtierd.errors import ClusterError
 from kvtierd.node.state import Node
 from kvtierd.revisions.ledger import Ledger
-from kvtierd.revisions.model import Offer, HostReport
+from kvtierd.revisions.model import HostReport, Offer
 
 CALL_SECONDS = 5.0
 AWAITED_SECONDS = 2.0  # between two calls to a peer that this host waits for

@@ -21,11 +21,11 @@ from kvtierd.revisions.model import (
     NOT_ALLOWED,
     OWN_EDITS,
     OWN_EDITS_HINT,
-    Effect,
-    RevisionFailure,
-    Obstacle,
     ClusterRevision,
+    Effect,
     HostStage,
+    Obstacle,
+    RevisionFailure,
 )
 from kvtierd.revisions.order import find_awaited_hosts, has_ended
 from kvtierd.rollout.verdict.checks import RolloutCheck, RolloutVerdict
@@ -122,7 +122,9 @@ class RevisionFollower:
             await ledger.update_report(stage=HostStage.DONE, obstacle=None, verdict=RolloutVerdict.UNCHANGED)
             return
         # The daemon has restarted after it had written the file. The others count on it to go on.
-        has_begun = ledger.report.stage in {HostStage.TRYING, HostStage.FOLLOWING} and change.main == change.files[0]
+        has_begun = (
+            ledger.report.stage in {HostStage.TRYING, HostStage.FOLLOWING} and change.main == change.files[0]
+        )
         if ledger.is_withdrawn:
             await ledger.update_report(stage=HostStage.FOLLOWING, obstacle=None)
         elif not has_begun:
@@ -177,7 +179,9 @@ class RevisionFollower:
             self.waits_for = "" if is_halted else f"it waits for {join_names(awaited)}"
             await wait_for_event(exchange.heard, AWAITED_SECONDS)
 
-    async def _apply_and_judge(self, revision: ClusterRevision, change: CheckedChange, *, is_resumed: bool) -> None:
+    async def _apply_and_judge(
+        self, revision: ClusterRevision, change: CheckedChange, *, is_resumed: bool
+    ) -> None:
         """Applies the change and reports the verdict. A bad one fails the revision while its rollout lasts."""
         ledger = self._ledger
         limits = revision.limits

@@ -18,7 +18,7 @@ from kvtierd.node.state import Node
 from kvtierd.plan.engines.pool_wait import spanned_nodes
 from kvtierd.revisions.ledger import Ledger
 from kvtierd.revisions.main_file import are_revisions_allowed, digest_of, text_of, with_text
-from kvtierd.revisions.model import NOT_ALLOWED, Effect, Obstacle, Preview, ClusterRevision
+from kvtierd.revisions.model import NOT_ALLOWED, ClusterRevision, Effect, Obstacle, Preview
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy, copy_settings_files, load_copies
 from kvtierd.units.unit_state import UnitState

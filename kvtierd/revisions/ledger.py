@@ -16,15 +16,15 @@ from kvtierd.base.tasks import survive_errors, write_in_thread
 from kvtierd.node.state import Node
 from kvtierd.revisions.model import (
     DRAFT_NUMBER,
+    ClusterRevision,
     Content,
-    RevisionFailure,
     History,
     HistoryRow,
-    Offer,
     HostReport,
-    ClusterRevision,
-    SignedRevision,
     HostStage,
+    Offer,
+    RevisionFailure,
+    SignedRevision,
 )
 from kvtierd.revisions.signature import is_signed_by, unpack_revision, verify_revision
 
@@ -112,7 +112,9 @@ class Ledger:
     @property
     def report(self) -> HostReport:
         """This host's report on the newest revision, or on the way back from it."""
-        fresh = HostReport(revision_id=self.entry.signed.id, is_way_back=self.is_withdrawn, stage=HostStage.CHECKING)
+        fresh = HostReport(
+            revision_id=self.entry.signed.id, is_way_back=self.is_withdrawn, stage=HostStage.CHECKING
+        )
         stored = self._stored.report
         is_current = stored is not None and stored.revision_id == fresh.revision_id
         return stored if stored and is_current and stored.is_way_back == fresh.is_way_back else fresh

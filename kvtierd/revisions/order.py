@@ -21,7 +21,9 @@ def find_first_hosts(reports: Mapping[str, HostReport], absent: Collection[str] 
     first = {name for name, report in present.items() if report.stage is HostStage.TRYING}
     waiting = {name: report.effect for name, report in present.items() if report.stage is HostStage.WAITING}
     if not first:
-        past_trial = [report for report in reports.values() if report.stage in {HostStage.FOLLOWING, HostStage.DONE}]
+        past_trial = [
+            report for report in reports.values() if report.stage in {HostStage.FOLLOWING, HostStage.DONE}
+        ]
         tried = {unit for report in past_trial for unit in report.effect.units}
         ranks = [
             (effect.removes_units, -len(untried), name)
@@ -63,7 +65,9 @@ def combine_verdicts(
     # A stopped host proves nothing, which matters only if no other has run the change.
     running = {name: report for name, report in reports.items() if report.effect.units} or reports
     doubts = _reasons(running, RolloutVerdict.UNPROVEN)
-    run = {unit for report in reports.values() if report.stage is HostStage.DONE for unit in report.effect.units}
+    run = {
+        unit for report in reports.values() if report.stage is HostStage.DONE for unit in report.effect.units
+    }
     for name in names:
         report = reports.get(name)
         if name in absent:

@@ -15,10 +15,10 @@ from kvtierd.revisions.model import (
     NOT_ALLOWED,
     OWN_EDITS,
     OWN_EDITS_HINT,
+    ClusterRevision,
     Content,
     Preview,
     Progress,
-    ClusterRevision,
 )
 from kvtierd.revisions.order import has_ended
 
@@ -101,7 +101,9 @@ def complete_revision(
         _refuse_own_edits(previews, known, draft.content.text)
     if len(changes) > MAX_CHANGES:
         changes = [*changes[: MAX_CHANGES - 1], f"and {len(changes) - MAX_CHANGES + 1} more"]
-    return ClusterRevision.model_validate(dict(draft) | {"number": number, "changes": changes, "known_files": known})
+    return ClusterRevision.model_validate(
+        dict(draft) | {"number": number, "changes": changes, "known_files": known}
+    )
 
 
 def _find_common_file(previews: Mapping[str, Preview]) -> tuple[str, ...]:

@@ -21,12 +21,12 @@ from kvtierd.revisions.host_check import HostCheck
 from kvtierd.revisions.ledger import Ledger
 from kvtierd.revisions.model import (
     OWN_EDITS_HINT,
+    ClusterRevision,
     HistoryQuery,
+    HostStage,
     Offer,
     Progress,
-    ClusterRevision,
     SignedRevision,
-    HostStage,
 )
 from kvtierd.revisions.order import find_awaited_hosts
 from kvtierd.revisions.signature import verify_revision

@@ -59,6 +59,8 @@ TEST_OF_STEP = {
     "restarter": _ROUND + "test_a_queued_restart_replaces_the_process",
 
     "policy": _HEALING,
+    "revisions": _ROUND + "test_a_new_daemon_goes_on_with_the_stored_revision[True]",
+    "no-plan:revisions": _ROUND + "test_a_new_daemon_goes_on_with_the_stored_revision[False]",
     "maintenance": _ROUND + "test_a_mark_of_maintenance_outlives_the_daemon_that_has_heard_it[True]",
     "no-plan:maintenance": _ROUND + "test_a_mark_of_maintenance_outlives_the_daemon_that_has_heard_it[False]",
     "differences": _ROUND + "test_an_engine_that_a_peer_expects_here_is_missed",

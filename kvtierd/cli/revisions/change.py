@@ -26,7 +26,7 @@ from kvtierd.control.messages import message_dict
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError, KvtierError, SettingsError, UsageError
 from kvtierd.revisions.main_file import text_of
-from kvtierd.revisions.model import DRAFT_NUMBER, Content, Preview, HostReport, ClusterRevision, HostStage
+from kvtierd.revisions.model import DRAFT_NUMBER, ClusterRevision, Content, HostReport, HostStage, Preview
 from kvtierd.revisions.order import find_first_hosts
 from kvtierd.revisions.proposal import Head, complete_revision, find_lost_names, is_signed_already
 from kvtierd.rollout.verdict.checks import RolloutVerdict, Thresholds
@@ -280,7 +280,8 @@ def _describe_change(
     for rows, names in hosts_by_cost.items():
         lines += [f"on {join_names(names, at_most=8)}:", *(rows or ["  no unit changes"])]
     waiting = {
-        name: HostReport(revision_id="", stage=HostStage.WAITING, effect=previews[name].effect) for name in costs
+        name: HostReport(revision_id="", stage=HostStage.WAITING, effect=previews[name].effect)
+        for name in costs
     }
     if first := find_first_hosts(waiting):
         lines.append(f"it is tried first on {join_names(first)}")

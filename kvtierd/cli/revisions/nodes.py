@@ -19,13 +19,13 @@ from kvtierd.endpoint.peers.names import certificate_names
 from kvtierd.errors import ClusterError, UsageError
 from kvtierd.revisions.model import (
     MAX_NUMBER,
+    ClusterRevision,
     History,
     HistoryQuery,
     JsonMessage,
     Offer,
     Preview,
     Progress,
-    ClusterRevision,
     SignedRevision,
 )
 from kvtierd.revisions.proposal import Head

@@ -13,7 +13,7 @@ from kvtierd.base.wording import join_names
 from kvtierd.cli.progress import ProgressLine
 from kvtierd.cli.revisions.nodes import ClusterNodes
 from kvtierd.errors import ClusterError
-from kvtierd.revisions.model import Progress, HostReport, ClusterRevision, HostStage
+from kvtierd.revisions.model import ClusterRevision, HostReport, HostStage, Progress
 from kvtierd.revisions.order import combine_verdicts, has_ended
 from kvtierd.rollout.verdict.checks import RolloutCheck, RolloutVerdict, Thresholds
 

@@ -5,7 +5,13 @@ from __future__ import annotations
 import dataclasses
 
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.rollout.verdict.checks import ChangeJudgement, RolloutCheck, RolloutResult, RolloutVerdict, Thresholds
+from kvtierd.rollout.verdict.checks import (
+    ChangeJudgement,
+    RolloutCheck,
+    RolloutResult,
+    RolloutVerdict,
+    Thresholds,
+)
 
 
 def limits_to_wire(limits: Thresholds) -> pb.VerdictLimits:

@@ -90,7 +90,9 @@ class Lab:
         meanwhile, self.meanwhile = self.meanwhile, None
         if meanwhile is not None:
             await meanwhile()
-        return ChangeJudgement(self.verdicts.pop(0) if len(self.verdicts) > 1 else self.verdicts[0], [], reply)
+        return ChangeJudgement(
+            self.verdicts.pop(0) if len(self.verdicts) > 1 else self.verdicts[0], [], reply
+        )
 
     async def apply(self, high=None, *, proves=True):
         if high:

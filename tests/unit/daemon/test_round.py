@@ -11,7 +11,7 @@ import pytest
 
 from kvtierd.base.http import fetch_text
 from kvtierd.base.sockets import listeners_on
-from kvtierd.base.state_formats import GOOD_SETTINGS, MAINTENANCE
+from kvtierd.base.state_formats import GOOD_SETTINGS, MAINTENANCE, REVISIONS
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.cluster.membership import Membership
 from kvtierd.cluster.peers.facts import Incident, NodeFacts, PlacedEngine
@@ -20,6 +20,7 @@ from kvtierd.endpoint.control import EndpointControl
 from kvtierd.engines.drain import DrainResult
 from kvtierd.gateway.workers import Confirmation
 from kvtierd.node.restart_queue import Restart
+from kvtierd.node.state import PlanState
 from kvtierd.plan.gateway import GatewayPlan, Worker
 from kvtierd.plan.inventory import Disk, Npu
 from kvtierd.plan.model import HugepagePlan, KeyPlan, PoolPlan, SsdDisk, SsdPlan
@@ -27,6 +28,7 @@ from kvtierd.pool.client_recovery import PoolClient
 from kvtierd.pool.failover import switchover
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.state_machine import PoolView
+from kvtierd.revisions.signature import sign_revision
 from kvtierd.rollout.settings_recorder import SettingsRecorder
 from kvtierd.settings.copies import load_and_copy
 from kvtierd.workload.demo import free_ports
@@ -36,6 +38,7 @@ from tests.support.mocks import mock_of
 from tests.support.node_lab import event_kinds, unit_spec
 from tests.support.waiting import until
 from tests.unit.daemon.round_lab import FOLLOWER, open_labs
+from tests.unit.revisions.revision_lab import make_revision
 
 pytestmark = pytest.mark.slow
 
@@ -238,6 +241,25 @@ async def test_a_mark_of_maintenance_outlives_the_daemon_that_has_heard_it(make_
     lab.hear(NodeFacts("b", marks=(mark,)))
     await lab.run_until((lab.node.state_dir / MAINTENANCE.name).exists)
     assert make_lab(cluster=FOLLOWER).node.membership.marks == {"b": mark}
+
+
+@pytest.mark.parametrize("has_plan", [True, False])
+async def test_a_new_daemon_goes_on_with_the_stored_revision(make_lab, has_plan):
+    node = make_lab(cluster=FOLLOWER).node
+    signed = sign_revision(
+        make_revision(1, cluster=node.settings.cluster.name), lambda _: b"checked when it came"
+    )
+    (node.state_dir / REVISIONS.name).write_bytes(
+        REVISIONS.encode({"entries": [{"number": 1, "signed": signed.model_dump()}]})
+    )
+    lab = make_lab(cluster=FOLLOWER)
+    lab.plan(master="b")
+    lab.node.plan_state = PlanState.COMPLETE
+    if not has_plan:
+        lab.node.set_plan(None)
+    await lab.run_until(lambda: list(lab.daemon.parts.revisions.problems()))
+    (problem,) = lab.daemon.parts.revisions.problems()
+    assert (problem.code, problem.cause) == ("revision.differs", "this host does not allow revisions")
 
 
 async def test_no_unit_starts_while_a_switchover_holds_the_calls(make_lab, monkeypatch):

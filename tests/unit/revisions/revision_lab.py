@@ -2,7 +2,7 @@
 
 import secrets
 
-from kvtierd.revisions.model import Content, ClusterRevision
+from kvtierd.revisions.model import ClusterRevision, Content
 from kvtierd.rollout.verdict.checks import Thresholds
 
 LIMITS = Thresholds(60, 0, 0, 1, 0, 1, 0)

@@ -22,7 +22,7 @@ from kvtierd.cluster.v1 import peers_pb2, peers_pb2_grpc
 from kvtierd.errors import ClusterError
 from kvtierd.revisions import ledger as ledger_module
 from kvtierd.revisions.ledger import KEPT_REVISIONS, LATE_FAILURE_SECONDS, Ledger
-from kvtierd.revisions.model import Content, RevisionFailure, History, Offer, SignedRevision, HostStage
+from kvtierd.revisions.model import Content, History, HostStage, Offer, RevisionFailure, SignedRevision
 from kvtierd.revisions.signature import sign_revision
 from tests.unit.cluster import peer_lab
 from tests.unit.revisions.revision_lab import make_revision

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvtierd.revisions.model import Effect, Obstacle, HostReport, HostStage
+from kvtierd.revisions.model import Effect, HostReport, HostStage, Obstacle
 from kvtierd.revisions.order import combine_verdicts, find_awaited_hosts, find_first_hosts, has_ended
 
 

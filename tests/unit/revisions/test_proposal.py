@@ -4,7 +4,7 @@ import pytest
 
 from kvtierd.errors import ClusterError
 from kvtierd.revisions.main_file import digest_of
-from kvtierd.revisions.model import NOT_ALLOWED, Content, Effect, RevisionFailure, Obstacle, Preview, Progress
+from kvtierd.revisions.model import NOT_ALLOWED, Content, Effect, Obstacle, Preview, Progress, RevisionFailure
 from kvtierd.revisions.proposal import Head, complete_revision, find_lost_names, is_signed_already
 from tests.unit.revisions.revision_lab import make_revision
 
@@ -59,7 +59,13 @@ def test_a_name_is_lost_only_if_no_host_keeps_it():
     [
         ([Progress(is_past_trial=True), Progress()], NEW),
         ([Progress()], OLD),
-        ([Progress(is_past_trial=True), Progress(failure=RevisionFailure(revision_id="r", node="a", why=""))], OLD),
+        (
+            [
+                Progress(is_past_trial=True),
+                Progress(failure=RevisionFailure(revision_id="r", node="a", why="")),
+            ],
+            OLD,
+        ),
         ([Progress(is_past_trial=True, held=("one",)), Progress(held=("other",))], OLD),
     ],
     ids=["passed", "on trial", "failed", "two texts"],
