@@ -57,7 +57,7 @@ def test_it_runs_as_written(tmp_path):
     ]
     # Three looks of the test's own, before the three commands that end it all.
     commands[-3:-3] = [
-        f"kvtierctl -s a.toml doctor --only cluster --only network >{tmp_path}/doctor",
+        f"on a doctor --only cluster --only network >{tmp_path}/doctor",
         f"curl -fsS http://127.0.0.1:9481/ >{tmp_path}/page",
         f"cp -P {DIRECTORY}/a/run/emulation/memory-of {tmp_path}",
     ]
@@ -72,10 +72,12 @@ def test_it_runs_as_written(tmp_path):
     print(output, *(file.read_text() for file in (*tmp_path.glob("doctor"), *DIRECTORY.glob("*.log"))))
     assert done.returncode == 0
     assert [int(count) > 0 for count in re.findall(r'"l3_tokens": ?(\d+)', output)][:3] == [False, True, True]
-    _, _, after_the_edit = output.partition("PYTHONMALLOC")
-    ready_counts = re.findall(r"engines: (\d) of 3 ready", after_the_edit)
-    assert ready_counts[0] == "2"
-    assert ready_counts[-1] == "3"
-    assert "shared.toml.replaced-" in after_the_edit
+    changed, _, rest = output.partition("+ echo 'env.PYTHONMALLOC")
+    broken, _, differing = rest.partition("+ echo 'env.IN_A_HURRY")
+    assert re.findall(r"(?m)^(\w)/kvtierd.toml:args.max-model-len", changed) == ["a", "b", "c"]
+    assert "b and c: not touched" in broken
+    assert "kvtierd.toml is restored too" in broken
+    assert "c/kvtierd.toml has edits of this host's own" in differing
+    assert re.findall(r"engines: (\d) of 3 ready", differing)[-1] == "3"
     assert left_running() == []
     assert not shm_dir_for(tmp_path).exists()
