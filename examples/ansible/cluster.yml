@@ -1,15 +1,19 @@
 # Sets up a cluster, adds hosts to it, and renews its certificates. Nothing that runs is restarted.
 # The package must be installed on all hosts, and kvtierctl on this machine, which keeps the CA.
 #
-#   kvtierctl certs init ~/kvtierd-ca                                              # once
-#   ansible-playbook -i inventory.ini cluster.yml -e kvtierd_source=$PWD/kvtierd.toml
-#   ansible-playbook -i inventory.ini cluster.yml -e kvtierd_source=$PWD/kvtierd.toml --tags renew
+#   kvtierctl certs init ~/kvtierd-ca                                    # once; then put kvtierd.toml there
+#   ansible-playbook -i inventory.ini cluster.yml
+#   ansible-playbook -i inventory.ini cluster.yml --tags renew
+#   ansible-playbook -i inventory.ini cluster.yml --tags allow-revisions
 #
-# Hosts that are nodes already get a new certificate and these settings, and reload them; then the others join.
-# With --tags renew the nodes get only a new certificate. To change the voters, follow docs/recipes.md instead.
+# Hosts that are nodes already get a new certificate; then the others join. To add a host, first give the nodes its entry
+# in peers with kvtierctl apply --cluster. To change the voters, follow docs/recipes.md instead.
+# With --tags renew, no host joins.
+# Hosts that join let kvtierctl apply --cluster change them, which makes the CA's key root there.
+# --tags allow-revisions does only that, for hosts that have joined with 0.6.0.
 #
-# kvtierd_source      the settings of all hosts, with all of them in [cluster] peers; keep a host's own in its conf.d
 # kvtierd_ca          the directory of the CA on this machine
+# kvtierd_source      the settings of all hosts, by default kvtierd.toml in that directory; keep a host's own in its conf.d
 # kvtierd_node        the host's name in peers; by default its inventory name up to the first dot
 # kvtierd_settings    the file on the host
 # kvtierd_ctl         the command kvtierctl on the host, as a list; kvtierd_local_ctl is the one on this machine
@@ -19,16 +23,19 @@
   gather_facts: false
   vars:
     node: "{{ kvtierd_node | default(inventory_hostname_short) }}"
-    ctl: "{{ kvtierd_ctl | default(['kvtierctl']) + ['--settings', kvtierd_settings | default('/etc/kvtierd/kvtierd.toml')] }}"
+    ca: "{{ kvtierd_ca | default('~/kvtierd-ca') | expanduser }}"
+    source: "{{ kvtierd_source | default(ca ~ '/kvtierd.toml') }}"
+    settings: "{{ kvtierd_settings | default('/etc/kvtierd/kvtierd.toml') }}"
+    ctl: "{{ kvtierd_ctl | default(['kvtierctl']) + ['--settings', settings] }}"
     bundle: "{{ there.path }}/{{ node }}.bundle"
     is_node: "{{ (shown.stdout | from_json).certificates | default([]) | length > 0 }}"
   tasks:
     - name: Check the options
       ansible.builtin.assert:
-        that: kvtierd_source is defined and not ansible_check_mode
+        that: not ansible_check_mode
         quiet: true
-        fail_msg: Name the settings with -e kvtierd_source=FILE, and leave out --check.
-      tags: renew
+        fail_msg: Leave out --check.
+      tags: always
 
     - name: Look for the host's certificate
       ansible.builtin.command:
@@ -36,7 +43,41 @@
       register: shown
       changed_when: false
       failed_when: not shown.stdout  # it also exits with 1 for a certificate that has expired
-      tags: renew
+      tags: always
+
+    - name: Let the CA's key change the node's settings
+      ansible.builtin.command:
+        argv: "{{ ctl + ['revisions', 'allow'] }}"
+      when: is_node
+      tags: [never, allow-revisions]
+
+    - name: Check that the nodes have these settings
+      when: is_node
+      block:
+        - name: Read the settings on this machine
+          ansible.builtin.stat:
+            path: "{{ source }}"
+            follow: true
+          register: wanted
+          delegate_to: localhost
+          vars: &unprivileged
+            ansible_become: false
+          failed_when: not wanted.stat.exists
+
+        - name: Read the node's settings
+          ansible.builtin.stat:
+            path: "{{ settings }}"
+            follow: true
+          register: present
+
+        - name: Leave the settings to kvtierctl
+          ansible.builtin.assert:
+            that: present.stat.checksum | default('') == wanted.stat.checksum
+            quiet: true
+            fail_msg: >-
+              Nothing was changed: {{ node }} has other settings than {{ source }}. First run
+              kvtierctl apply --cluster --wait --ca {{ ca }} --settings {{ source }}.
+              Hosts that joined with 0.6.0 need --tags allow-revisions before that.
 
     - name: Install a bundle
       block:
@@ -45,16 +86,15 @@
             state: directory
           register: here
           delegate_to: localhost
-          vars: &unprivileged
-            ansible_become: false
+          vars: *unprivileged
           changed_when: false
           tags: renew
 
         - name: Make the bundle
           ansible.builtin.command:
             argv: >-
-              {{ kvtierd_local_ctl | default(['kvtierctl']) + ['certs', 'bundle', node, '--settings', kvtierd_source,
-                 '--ca', kvtierd_ca | default('~/kvtierd-ca') | expanduser, '--output', here.path] }}
+              {{ kvtierd_local_ctl | default(['kvtierctl']) + ['certs', 'bundle', node, '--settings', source,
+                 '--ca', ca, '--output', here.path] }}
           delegate_to: localhost
           vars: *unprivileged
           changed_when: false
@@ -76,20 +116,11 @@
           changed_when: false
           tags: renew
 
-        # This refuses the bundle of another cluster, which the --force below would not.
         - name: Renew the node's certificate
           ansible.builtin.command:
             argv: "{{ ctl + ['certs', 'install', bundle] }}"
           when: is_node
           tags: renew
-
-        - name: Give the node the settings, and reload them
-          ansible.builtin.command:
-            argv: "{{ ctl + item }}"
-          loop:
-            - [join, --force, --no-start, "{{ bundle }}"]
-            - [reload]
-          when: is_node
 
         - name: Join the new host
           ansible.builtin.command:

@@ -1,9 +1,10 @@
-# Rolls out settings, weights and images one host at a time; the hosts of one engine go together. The first host that
-# is not proven good gets its old settings and weights back, and the rollout stops there. rollback.yml takes it back
-# on the others. It needs ansible-core and the rest of this directory. README.md lists the variables.
+# Pulls images, and rolls out links of weights and drop-ins one host at a time; the hosts of one engine go together.
+# The first host that is not proven good gets its old files back, and the rollout stops there. rollback.yml takes it
+# back on the others. It needs ansible-core and the rest of this directory. README.md lists the variables.
+# kvtierd.toml needs no playbook: kvtierctl apply --cluster changes it.
 #
-#   ansible-playbook -i inventory.ini rollout.yml -e kvtierd_template=$PWD/kvtierd.toml
 #   ansible-playbook -i inventory.ini rollout.yml -e '{kvtierd_weights: {/data/weights/qwen3: qwen3-v2}}'
+#   ansible-playbook -i inventory.ini rollout.yml -e kvtierd_images=registry.example.com/vllm-memcache:2
 - name: Prepare the rollout
   hosts: kvtierd
   any_errors_fatal: true
@@ -14,20 +15,30 @@
       settings: "{{ settings }}"
       ctl: "{{ ctl }}"
       wait_args: "{{ wait_args }}"
+  vars:
+    changes_files: "{{ kvtierd_weights is defined or kvtierd_drop_ins is defined or kvtierd_remove_drop_ins is defined }}"
   tasks:
+    # A weights_id must change together with its host's link, which no revision can do.
+    - name: Leave the settings to kvtierctl
+      ansible.builtin.assert:
+        that: kvtierd_template is undefined or rollout_links | length > 0
+        quiet: true
+        fail_msg: >-
+          Nothing was changed: kvtierd_template only brings the weights_id that goes with kvtierd_weights. To change
+          kvtierd.toml, run kvtierctl apply --cluster --wait --rollback in the CA's directory. Hosts that joined with
+          0.6.0 first need cluster.yml --tags allow-revisions. For hosts without a CA, use kvtierd_drop_ins.
+
     - name: Check the options
       ansible.builtin.assert:
         that:
-          - >-
-            kvtierd_template is defined or kvtierd_drop_ins is defined or kvtierd_remove_drop_ins is defined
-            or kvtierd_weights is defined
+          - changes_files or kvtierd_images is defined
           - rollout_links is mapping
           - kvtierd_drop_ins | default([]) | reject('search', '[.]toml([.]j2)?$') | list == []
           - kvtierd_remove_drop_ins | default([]) | reject('match', '[^/.][^/]*[.]toml$') | list == []
         quiet: true
         fail_msg: >-
-          Name the new settings with -e kvtierd_template=FILE, or give any of -e '{kvtierd_drop_ins: [FILE.toml],
-          kvtierd_remove_drop_ins: [NAME.toml], kvtierd_weights: {LINK: TARGET}}'.
+          Give any of -e '{kvtierd_weights: {LINK: TARGET}, kvtierd_images: [IMAGE], kvtierd_drop_ins: [FILE.toml],
+          kvtierd_remove_drop_ins: [NAME.toml]}'. To change kvtierd.toml, run kvtierctl apply --cluster.
 
     - name: Check that the rollout can start
       kvtierd_host:
@@ -61,10 +72,10 @@
     - name: Find the order
       ansible.builtin.import_tasks: tasks/turns.yml
       vars:
-        hosts_in_order: "{{ ansible_play_hosts }}"
+        hosts_in_order: "{{ ansible_play_hosts if changes_files else [] }}"
 
 - name: Roll out the change
-  hosts: kvtierd_in_turns
+  hosts: &in_turns "{{ 'kvtierd_in_turns' if groups.kvtierd_in_turns is defined else '!all' }}"
   serial: "{{ turn_sizes }}"
   any_errors_fatal: true
   gather_facts: false
@@ -95,7 +106,7 @@
       ignore_errors: "{{ not ansible_check_mode }}"
       when: not failures
       block:
-        - name: Write the new settings
+        - name: Write the settings with the new weights_id
           ansible.builtin.template:  # keeps the file's owner and mode
             src: "{{ kvtierd_template }}"
             dest: "{{ settings }}"
@@ -183,7 +194,7 @@
         step: finish
 
 - name: End the rollout
-  hosts: kvtierd_in_turns
+  hosts: *in_turns
   gather_facts: false
   vars_files: tasks/variables.yml
   module_defaults: *defaults

@@ -13,6 +13,7 @@ import pytest
 from kvtierd.cluster.certificates.authority import make_authority
 from tests.gateway.ansible_lab import ANSIBLE, PLAYBOOKS, needs_ansible
 from tests.support.cluster_lab import Cluster, hits
+from tests.support.demo_node import kvtierctl
 from tests.support.nodes import to_toml
 from tests.support.waiting import wait_until
 
@@ -39,16 +40,16 @@ def lab():
 
 def play(lab, directory, names, *options):
     """Runs the playbook for a cluster of these hosts; returns its exit code and output."""
+    source = lab.memory / "ca/kvtierd.toml"
     peers = [{"name": name, "address": lab.addresses[name], "voter": name != "d"} for name in names]
     cluster = {"mode": "lease", "name": "lab", "lease": "15s", "peers": peers}
-    (directory / "cluster.toml").write_text(to_toml({"pool": {"dram": "64MiB"}, "cluster": cluster}))
+    source.write_text(to_toml({"pool": {"dram": "64MiB"}, "cluster": cluster}))
     hosts = {f"{name}.example.com": {"kvtierd_settings": str(lab[name].settings)} for name in names}
     shared = {
         "ansible_connection": "local",
         "ansible_python_interpreter": sys.executable,
         "ansible_pipelining": True,
         "ansible_remote_tmp": str(directory / "remote"),
-        "kvtierd_source": str(directory / "cluster.toml"),
         "kvtierd_ca": str(lab.memory / "ca"),
     }
     (directory / "hosts.json").write_text(json.dumps({"kvtierd": {"hosts": hosts, "vars": shared}}))
@@ -81,6 +82,11 @@ def play(lab, directory, names, *options):
     return playbook.wait(), said
 
 
+def apply_to_cluster(lab):
+    argv = [sys.executable, "-m", "kvtierd.cli", "apply", "--cluster", "--wait", "--window", "0"]
+    return subprocess.run(argv, cwd=lab.memory / "ca", timeout=200, check=False).returncode
+
+
 def files(lab, name):
     return {node.name: (node.directory / name).read_text() for node in lab.living()}
 
@@ -94,22 +100,33 @@ def test_it_sets_up_a_cluster_adds_a_host_and_renews_without_a_restart(lab, tmp_
     lab.wait_well(180)
     running = pids(lab, "abc")
 
+    for node in lab.living():
+        kvtierctl(node, "revisions", "deny")  # as after an upgrade from 0.6.0
+    settings = files(lab, "kvtierd.toml")
+    code, said = play(lab, tmp_path, "abcd")
+    assert (code, "kvtierctl apply --cluster" in said.partition("fatal:")[2]) == (2, True)
+    assert files(lab, "kvtierd.toml") == settings
+    assert apply_to_cluster(lab) == 1
+
+    assert play(lab, tmp_path, "abcd", "--tags", "allow-revisions")[0] == 0
+    assert apply_to_cluster(lab) == 0
     assert play(lab, tmp_path, "abcd")[0] == 0
     lab.wait_well(180)
     assert all(len(node.peers().peers) == 4 for node in lab.nodes.values())
     assert hits(lab, "a", "d")
 
+    certificates = files(lab, "node.pem")
+    make_authority(tmp_path / "wrong-ca")
+    wrong_ca = f"kvtierd_ca={tmp_path}/wrong-ca kvtierd_source={lab.memory}/ca/kvtierd.toml"
+    code, said = play(lab, tmp_path, "abcd", "-e", wrong_ca)
+    assert (code, "would be cut off" in said) == (2, True)
+    assert files(lab, "node.pem") == certificates
+
     lab["b"].settings.write_text(lab["b"].settings.read_text() + "# an edit on the host\n")
-    certificates, settings = files(lab, "node.pem"), files(lab, "kvtierd.toml")
+    settings = files(lab, "kvtierd.toml")
     assert play(lab, tmp_path, "abcd", "--tags", "renew")[0] == 0
     assert not certificates.items() & files(lab, "node.pem").items()
     assert files(lab, "kvtierd.toml") == settings
-
-    certificates = files(lab, "node.pem")
-    make_authority(tmp_path / "wrong-ca")
-    code, said = play(lab, tmp_path, "abcd", "-e", f"kvtierd_ca={tmp_path}/wrong-ca")
-    assert (code, "would be cut off" in said) == (2, True)
-    assert (files(lab, "node.pem"), files(lab, "kvtierd.toml")) == (certificates, settings)
 
     lab.wait_well()
     assert pids(lab, "abc") == running

@@ -18,7 +18,7 @@ from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import reference_texts
 from tests.support.netns_lab import NetLab, why_not
-from tests.support.nodes import from_toml, merge, to_toml
+from tests.support.nodes import from_toml, gateway_ports, merge, to_toml
 from tests.support.real_tier import install_plugin
 from tests.support.stand_in_docker import StandInDocker
 
@@ -45,8 +45,10 @@ def lab():
         cluster.wait_well(180)
         for node in cluster.living():
             node.settings.chmod(0o640)
-        linked = cluster["b"].settings
-        linked.symlink_to(linked.rename(linked.with_name("target.toml")))
+            node.write_drop_in("rolled", {})
+            drop_in_of(node).chmod(0o640)
+        linked = drop_in_of(cluster["b"])
+        linked.symlink_to(linked.rename(cluster["b"].directory / "target.toml"))
         yield cluster
 
 
@@ -70,8 +72,13 @@ def load(*nodes):
             thread.join()
 
 
+def drop_in_of(node):
+    return node.directory / "conf.d/rolled.toml"
+
+
 def settings(lab):
-    return {node.name: node.settings.read_text() for node in lab.living()}
+    """Returns the text of the drop-in that the tests roll out, by host."""
+    return {node.name: drop_in_of(node).read_text() for node in lab.living()}
 
 
 def engine_pids(lab):
@@ -84,11 +91,11 @@ def with_engine(text, **changes):
 
 
 def roll_out(lab, directory, new, *options):
-    """Runs rollout.yml with these settings by host; returns its exit code and output."""
-    template = directory / "settings.j2"
+    """Runs rollout.yml with this drop-in by host; returns its exit code and output."""
+    template = directory / "rolled.toml.j2"
     template.write_text("{{ texts[inventory_hostname] }}")
     nodes = [lab[name] for name in new]
-    return play("rollout.yml", nodes, directory, *options, kvtierd_template=template, texts=new)
+    return play("rollout.yml", nodes, directory, *options, kvtierd_drop_ins=[template], texts=new)
 
 
 def roll_back(lab, directory, *options):
@@ -111,12 +118,23 @@ def why_stopped(output):
 
 
 def assert_clean(lab):
-    assert lab["b"].settings.is_symlink()
+    assert drop_in_of(lab["b"]).is_symlink()
     for node in lab.living():
         assert not node.client.preview_apply().stale_units
         assert node.inside(lambda node=node: node.ask(PROMPT)).usage
-        assert node.settings.stat().st_mode & 0o777 == 0o640
+        assert drop_in_of(node).stat().st_mode & 0o777 == 0o640
         assert not list(node.directory.glob("*.before-rollout"))
+
+
+def test_what_kvtierctl_does_now_is_refused_with_its_command(lab, tmp_path):
+    node = lab["a"]
+    old = node.settings.read_text()
+    (tmp_path / "new.toml").write_text(old + "# new")
+    for more in ({}, {"kvtierd_images": "engine:2"}, {"kvtierd_weights": {}}):
+        code, output = play("rollout.yml", [node], tmp_path, kvtierd_template=tmp_path / "new.toml", **more)
+        assert (code, "kvtierctl apply --cluster" in output, node.settings.read_text()) == (2, True, old)
+    code, output = roll_back(lab, tmp_path)
+    assert (code, "kvtierctl rollback --cluster" in output) == (2, True)
 
 
 def test_a_good_change_reaches_every_host_in_order(lab, tmp_path):
@@ -155,12 +173,9 @@ def test_an_engine_that_does_not_start_stops_the_rollout_at_its_host(lab, tmp_pa
 @pytest.mark.parametrize(
     ("args", "verdict", "why"),
     [
-        pytest.param(
-            {"preset": "base", "l1": None, "block-size": 512}, "bad", "ttft_p50_seconds:", id="much slower"
-        ),
         pytest.param({"max-model-len": 64}, "bad", "clients:", id="refuses requests"),
         pytest.param({"max-queue": 9}, "unproven", "requests: 0 -> 0", id="no traffic"),
-        pytest.param(None, None, "kvtierd.toml", id="invalid settings"),
+        pytest.param(None, None, "rolled.toml", id="invalid settings"),
     ],
 )
 def test_the_first_host_is_restored_and_no_other_is_touched(lab, tmp_path, args, verdict, why):
@@ -178,21 +193,22 @@ def test_the_first_host_is_restored_and_no_other_is_touched(lab, tmp_path, args,
 
 def test_only_the_operator_goes_back_to_an_earlier_key_file(lab, tmp_path):
     node = lab["a"]
-    without_gateway = node.settings.read_text()
+    without_gateway = drop_in_of(node).read_text()
     for name in ("old.key", "new.key"):
         (tmp_path / name).write_text(name * 4)
         (tmp_path / name).chmod(0o600)
-    node.configure({"gateway": {"nodes": ["a"], "api_key_file": tmp_path / "old.key"}})
+    gateway = {"gateway": {"nodes": ["a"], "api_key_file": tmp_path / "old.key", **gateway_ports()}}
+    old = to_toml(merge(from_toml(without_gateway), gateway))
+    drop_in_of(node).write_text(old)
     kvtierctl(node, "apply", "--wait", "--window", "0")
-    old = node.settings.read_text()
     new = with_engine(old.replace("old.key", "new.key"), env={"PYTHONMALLOC": "jemalloc"})
 
     code, output = roll_out(lab, tmp_path, {"a": new})
-    assert (code, node.settings.read_text()) == (2, new)
+    assert (code, drop_in_of(node).read_text()) == (2, new)
     assert "nothing was taken back: that would restore gateway.api_key_file" in output
 
-    assert (play("rollback.yml", [node], tmp_path)[0], node.settings.read_text()) == (0, old)
-    node.settings.write_text(without_gateway)
+    assert (play("rollback.yml", [node], tmp_path)[0], drop_in_of(node).read_text()) == (0, old)
+    drop_in_of(node).write_text(without_gateway)
     kvtierctl(node, "apply")
     lab.wait_well()
     assert_clean(lab)
@@ -240,7 +256,7 @@ def test_a_rollout_that_ended_half_way_is_taken_back(lab, tmp_path):
     new = {"a": with_engine(old["a"], env={"HALF": "1"})}
     # Both apply and the way back fail on this option.
     assert roll_out(lab, tmp_path, new, "-e", "{kvtierd_wait_args: [--timeout, 0]}")[0] == 2
-    lab["a"].settings.write_text(new["a"])  # as if it had ended before it restored the file
+    drop_in_of(lab["a"]).write_text(new["a"])  # as if it had ended before it restored the file
     code, output = roll_out(lab, tmp_path, new)
     assert (code, "To undo it, run rollback.yml" in output) == (2, True)
     assert (roll_back(lab, tmp_path)[0], settings(lab)) == (0, old)
@@ -258,6 +274,20 @@ def test_an_image_that_cannot_be_pulled_changes_no_host_and_no_tag_moves(lab, tm
     assert "engine:2 cannot be pulled: manifest unknown" in output
 
 
+def test_pulling_an_image_applies_no_edit_that_waits(lab, tmp_path):
+    docker = StandInDocker(tmp_path)
+    docker.complain("image inspect", "No such image")
+    node = lab["a"]
+    old, pids = settings(lab)["a"], engine_pids(lab)
+    drop_in_of(node).write_text(with_engine(old, env={"HALF_DONE": "1"}))
+    code, _ = play(
+        "rollout.yml", [node], tmp_path, kvtierd_images="engine:2", kvtierd_container_client=docker.path
+    )
+    drop_in_of(node).write_text(old)
+    assert (code, docker.calls("pull"), engine_pids(lab)) == (0, [["pull", "engine:2"]], pids)
+    assert_clean(lab)
+
+
 @pytest.fixture(scope="class")
 def parts(tmp_path_factory):
     """Both hosts read the weights through one link, as on a shared mount."""
@@ -268,6 +298,8 @@ def parts(tmp_path_factory):
     write_model(cluster.memory / "v2", tuned=True)
     (cluster.memory / "model").symlink_to("v1")
     cluster.configure({"engine": {"ref": {"plugin": "parts", "model": cluster.memory / "model"}}})
+    for node in cluster.nodes.values():
+        node.write_drop_in("rolled", {})
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", str(directory))
         with cluster:

@@ -65,12 +65,13 @@ class Host:
         """Describes the host's latest change."""
         record = self._record
         change = record.latest
+        times = {"taken_back": record.taken_back, "revised": self._time_of_last_revision()}
         if change is None:
-            return {"rollout": 0.0, "taken_back": record.taken_back}
+            return {"rollout": 0.0, **times}
         units = self._kvtierctl("status")["units"]
         return {
             "rollout": change.rollout,
-            "taken_back": record.taken_back,
+            **times,
             "paths": [*record.changed_files(), *change.old_links],
             "obstacles": record.obstacles(),
             "ties": self._ties(change.old_pids),
@@ -107,7 +108,7 @@ class Host:
             if weights_id and weights_id == engines.get(engine["id"]):
                 raise RolloutError(
                     f"{engine['id']} would keep weights_id {weights_id!r}, so old blocks would give wrong answers."
-                    " Change weights_id in the same rollout."
+                    " Change weights_id in the same rollout, with kvtierd_template or the drop-in that has it."
                 )
         return {}
 
@@ -206,6 +207,11 @@ class Host:
 
     def _apply(self, options: list[str]) -> dict:
         return self._kvtierctl("apply", "--wait", *self._wait_args, *options)
+
+    def _time_of_last_revision(self) -> float:
+        """When the last revision that changed a setting was signed, or 0. One that only follows a rollout changes none."""
+        revisions = self._kvtierctl("history")["revisions"]
+        return max((revision["at"] for revision in revisions if revision["changes"]), default=0.0)
 
     def _good_settings_id(self) -> int | None:
         """The id under which kvtierd keeps the settings in force."""
