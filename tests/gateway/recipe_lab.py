@@ -20,6 +20,7 @@ from tests.support.stand_in_docker import StandInDocker
 from tests.support.waiting import wait_until
 
 PAGE = (CHECKOUT / "docs/recipes.md").read_text()
+MODEL = "qwen3"
 ENGINE = 'plugin = "refengine"\nargs.preset = "tiny"\nargs.l3-cooldown = "500ms"'
 
 # All that differs from the page: patterns in its text, and what the lab has in their place.
@@ -35,6 +36,8 @@ IN_THE_LAB = {
     r"devices = .*": "",
     # There are no containers, so an image is a variable, which restarts the engine likewise.
     r"image = ": "env.IMAGE = ",
+    # test_revisions.py has the verdicts on traffic, which take minutes.
+    r"apply --cluster --wait --rollback$": r"\g<0> --window 0",
     r"ansible-playbook -i inventory.ini": f"{ANSIBLE} -i hosts.json",
     # tests/host/test_quickstart.py imports an engine that runs, in a container.
     r"kvtierctl import": "kvtierctl import serve.sh",
@@ -66,6 +69,7 @@ nodes = ["host-a"]
 [[engine]]
 name = "a"
 model = "/data/weights/qwen3"
+args.served-model-name = "{MODEL}"
 image = "registry.example.com/vllm-memcache:1"
 {ENGINE}
 args.prefix-cache = "off"  # so every hit is one of the pool
@@ -91,6 +95,7 @@ class Hosts(Cluster):
         (self.spare_port,) = free_ports(1)
         self.url = f"http://127.0.0.1:{gateway['port']}"
         self.weights = self.memory / "weights"
+        self.copy = self.memory / "ca/kvtierd.toml"
         shutil.copytree(PLAYBOOKS, self.memory / "ca")
         self.docker = StandInDocker(self.memory)
         for name, node in self.nodes.items():
@@ -109,7 +114,7 @@ class Hosts(Cluster):
 
     def set_up(self) -> None:
         """The cluster that the page begins with."""
-        (self.memory / "ca/kvtierd.toml").write_text(self._translate(SETTINGS))
+        self.copy.write_text(self._translate(SETTINGS))
         self.members, self.voters = ["host-a", "host-b", "host-c"], ["host-a", "host-b", "host-c"]
         # test_rollout.py has the verdicts on traffic, which take minutes.
         write_inventory(
@@ -130,15 +135,13 @@ class Hosts(Cluster):
             self.type(f"{master}# kvtierctl switchover {name}")
             self.type(f"{name}# kvtierctl status")
 
-    def follow(self, mark: str, bundle_options: str = "") -> None:
-        """Does what the page's blocks with this mark say."""
-        by_playbook = any("ansible-playbook" in text for _, text in blocks(mark))
+    def follow(self, mark: str, bundle_options: str = "", *, edits_hosts: bool = False) -> None:
+        """Does what the page's blocks with this mark say. A diff is for the CA's copy, and may be for the hosts too."""
+        own_files = [self[name].settings for name in self.members] if edits_hosts else []
         for language, text in blocks(mark):
-            if language == "toml":
-                host, file = re.match(r"# (\S+): (\S+)", text).groups()
-                Path(self._translate(file, host)).write_text(self._translate(text, host))
-            elif language == "diff":
-                self._patch(self._translate(text), [] if by_playbook else self.members)
+            if language == "diff":
+                for file in (self.copy, *own_files):
+                    self.patch(file, text)
             else:
                 for line in text.splitlines():
                     self.type(line.replace("certs bundle", f"certs bundle {bundle_options}"))
@@ -159,6 +162,7 @@ class Hosts(Cluster):
             wait_until(lambda: self._shell(host, script).returncode == 0, 120, self.told, 1.0)
         elif script:
             done = self._shell(host, script)
+            print(f"{host}$ {script}\n{done.stdout}{done.stderr}")
             assert done.returncode == 0, f"{host}: {script}\n{done.stdout}{done.stderr}\n{self.told()}"
         if "<stop>" in command and self[host].alive:
             self[host].stop_daemon()
@@ -186,14 +190,15 @@ class Hosts(Cluster):
             text = text.replace("<host>", str(self[host].directory))
         return text.replace("<lab>", str(self.memory)).replace("<spare port>", str(self.spare_port))
 
-    def _patch(self, diff: str, hosts: list[str]) -> None:
-        old, new = ("".join(row[1:] for row in diff.splitlines(True) if row[0] != other) for other in "+-")
-        for name in hosts:
-            text = self[name].settings.read_text()
-            assert old in text
-            self[name].settings.write_text(text.replace(old, new))
-        copy = self.memory / "ca/kvtierd.toml"
-        copy.write_text(copy.read_text().replace(old, new))
+    def patch(self, file: Path, diff: str) -> None:
+        """Edits the file. A diff that only adds lines adds them at the end."""
+        old, new = (
+            self._translate("".join(row[1:] for row in diff.splitlines(True) if row[0] != other))
+            for other in "+-"
+        )
+        text = file.read_text()
+        assert old in text
+        file.write_text(text.replace(old, new, 1) if old else text + new)
 
     def json(self, host: str, *verb: str) -> dict:
         return json.loads(self[host].kvtierctl(*verb, "--json").stdout)

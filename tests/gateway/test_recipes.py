@@ -17,7 +17,7 @@ import pytest
 
 from tests.e2e.model_files import write_model
 from tests.gateway.ansible_lab import needs_ansible
-from tests.gateway.recipe_lab import ENGINE, PAGE, Hosts, blocks
+from tests.gateway.recipe_lab import ENGINE, MODEL, PAGE, Hosts, blocks
 from tests.support.gateway_clients import Load, ask, errors, reference_texts
 from tests.support.gateway_lab import smg_process
 from tests.support.nodes import from_toml, merge
@@ -47,12 +47,12 @@ def model(lab):
 
 
 def texts(lab):
-    return reference_texts(lab.engine_url("host-a"), model(lab))
+    return reference_texts(lab.engine_url("host-a"), MODEL)
 
 
 @contextlib.contextmanager
 def requests(lab):
-    with Load(lab.url, texts(lab), clients=2, pause_seconds=0.2, model=model(lab)) as load:
+    with Load(lab.url, texts(lab), clients=2, pause_seconds=0.2, model=MODEL) as load:
         load.wait_for_more(4)
         yield load
         load.wait_for_more(10)
@@ -70,7 +70,7 @@ def watching_requests(lab, record_figures):
 
 
 def in_the_pool(lab, host, prompt):
-    return ask(lab.engine_url(host), prompt, model=model(lab)).usage["kvtier"]["l3_tokens"] > 0
+    return ask(lab.engine_url(host), prompt, model=MODEL).usage["kvtier"]["l3_tokens"] > 0
 
 
 def store_blocks(lab):
@@ -181,14 +181,13 @@ def add_an_engine_or_a_model(lab, no_request_fails):
 
 
 def change_a_setting_everywhere_and_roll_back(lab, no_request_fails):
-    copy = lab.memory / "ca/kvtierd.toml"
-    old = copy.read_text()
+    old = lab.copy.read_text()
     with no_request_fails():
         lab.follow("setting")
         assert all("2048" in engine.cmdline() for engine in engines(lab))
         lab.follow("roll-back")
     assert not any("2048" in engine.cmdline() for engine in engines(lab))
-    copy.write_text(old)
+    assert lab.copy.read_text() == old
 
 
 def roll_back_by_hand(lab, no_request_fails):
@@ -201,33 +200,111 @@ def roll_back_by_hand(lab, no_request_fails):
     assert not any("BY_HAND" in engine.environ() for engine in engines(lab))
 
 
+def assert_no_host_differs(lab):
+    assert {lab[host].settings.read_text() for host in lab.members} == {lab.copy.read_text()}
+    lab.type("host-a# kvtierctl status --cluster")
+
+
+@contextlib.contextmanager
+def both_versions_answer(lab):
+    """Around a change of weights: no request fails, and each has the text of either. Yields the new texts."""
+    old = reference_texts(lab.engine_url("host-a"), MODEL)
+    new = reference_texts(f"http://{lab.addresses['host-c']}:{lab.spare_port}", str(lab.weights / "coder"))
+    assert old != new
+    with requests(lab) as load:
+        yield new
+    assert [e for e in errors(load.answers) if not e.startswith("wrong text")] == [], lab.told()
+    assert {answer.text for answer in load.answers} <= {*old.values(), *new.values()}
+
+
+def all_answer(lab, wanted):
+    return all(reference_texts(lab.engine_url(host), MODEL) == wanted for host in lab.members)
+
+
 def truncated_weights_stop_at_the_first_host(lab, no_request_fails):
     before = lab.pids()
     old = texts(lab)
     (file,) = (lab.weights / "qwen3-v2").glob("*.safetensors")
     whole = file.read_bytes()
     file.write_bytes(whole[: len(whole) // 2])
-    with (
-        no_request_fails(),
-        pytest.raises(AssertionError, match=r"It failed on host-a: .* does not start"),
-    ):
-        lab.follow("weights")
+    with no_request_fails():
+        with pytest.raises(AssertionError, match="verdict: bad"):
+            lab.follow("weights")
+        with pytest.raises(AssertionError, match=r"It failed on host-a: .* does not start"):
+            lab.follow("weights-link")
     file.write_bytes(whole)
     assert (lab.weights / "qwen3").readlink() == Path("qwen3-v1")
     assert (lab.restarted(before), texts(lab)) == ({("host-a", "engine-a")}, old)
+    assert_no_host_differs(lab)
 
 
 def change_weights(lab, _no_request_fails):
     prompts, before, old = store_blocks(lab), lab.pids(), texts(lab)
-    new = reference_texts(f"http://{lab.addresses['host-c']}:{lab.spare_port}", str(lab.weights / "coder"))
-    assert old != new
-    with requests(lab) as load:
+    with both_versions_answer(lab) as new:
         lab.follow("weights")
-    assert [e for e in errors(load.answers) if not e.startswith("wrong text")] == [], lab.told()
-    assert {answer.text for answer in load.answers} <= {*old.values(), *new.values()}
-    assert all(reference_texts(lab.engine_url(host), model(lab)) == new for host in lab.members)
+        assert all_answer(lab, new)
+        assert lab.restarted(before) == {(host, "engine-a") for host in lab.members}
+        assert len(lost(lab, prompts)) == BLOCKS
+        lab.follow("roll-back")
+    assert all_answer(lab, old)
+
+
+def switch_a_link_and_take_it_back(lab, _no_request_fails):
+    before, old = lab.pids(), texts(lab)
+    with both_versions_answer(lab):
+        lab.follow("weights-link")
     assert lab.restarted(before) == {(host, "engine-a") for host in lab.members}
-    assert len(lost(lab, prompts)) == BLOCKS
+    assert all_answer(lab, old)
+
+
+def switch_a_link_with_its_weights_id(lab, _no_request_fails):
+    rollback = blocks("weights-link")[0][1].splitlines()[1]
+    old = texts(lab)
+    lab.patch(lab.copy, ' name = "a"\n+weights_id = "one"\n')
+    for host in lab.members:  # the page's way without Ansible
+        lab[host].settings.write_text(lab.copy.read_text())
+        lab.type(f"{host}# kvtierctl apply --wait --window 0")
+    lab.type("ca$ kvtierctl apply --cluster --wait")
+    with_old_id = lab.copy.read_text()
+
+    with both_versions_answer(lab) as new:
+        with pytest.raises(AssertionError, match="would keep weights_id"):
+            lab.follow("weights-id")
+        lab.copy.write_text(with_old_id.replace('"one"', '"two"'))
+        lab.follow("weights-id")
+        assert all_answer(lab, new)
+        assert_no_host_differs(lab)
+        lab.type(rollback)
+    lab.copy.write_text(with_old_id)
+    before = lab.pids()
+    lab.type("ca$ kvtierctl apply --cluster --wait")
+    assert (all_answer(lab, old), lab.restarted(before)) == (True, set())
+    assert_no_host_differs(lab)
+
+
+def the_playbook_does_not_go_back_past_a_revision(lab, _no_request_fails):
+    (lab.memory / "ca/note.toml").write_text("# only a comment")
+    rollback = blocks("weights-link")[0][1].splitlines()[1]
+    lab.type("ca$ ansible-playbook -i inventory.ini rollout.yml -e '{kvtierd_drop_ins: [note.toml]}'")
+    lab.patch(lab.copy, "+[policy]\n+idle_use = 0.3\n")
+    lab.type("ca$ kvtierctl apply --cluster --wait")
+    with pytest.raises(AssertionError, match="the latest change is a revision"):
+        lab.type(rollback)
+    lab.type(f"{rollback} -e kvtierd_earlier=true")
+    assert not (lab["host-a"].directory / "conf.d/note.toml").exists()
+
+
+def change_a_shared_setting(lab, no_request_fails):
+    """As docs/cluster.md#change-other-values says."""
+    lab.patch(lab.copy, " [pool]\n+evict_high = 85\n")
+    with no_request_fails():
+        for host in lab.members:
+            lab[host].settings.write_text(lab.copy.read_text())
+            lab.type(f"{host}# kvtierctl apply --wait --window 0")
+        before = lab.pids()
+        lab.type("ca$ kvtierctl apply --cluster --wait")
+    assert_no_host_differs(lab)
+    assert not lab.restarted(before)
 
 
 def change_an_image(lab, no_request_fails):
@@ -268,7 +345,7 @@ def replace_a_host(lab, no_request_fails):
     lab.settle(pool_mib=288, workers=3)
     before = lab.pids()
     with no_request_fails():
-        lab.follow("replace-host")
+        lab.follow("replace-host", edits_hosts=True)
         lab.members.append("host-e")
         lab.settle(pool_mib=384, workers=4)
     roles = {
@@ -279,6 +356,7 @@ def replace_a_host(lab, no_request_fails):
     }
     wait_for_roles(lab, roles)
     assert peers(lab) == roles
+    assert_no_host_differs(lab)
     assert not lab.restarted(before)
     assert_one_hosts_share_is_lost(lab, prompts)
 
@@ -297,6 +375,8 @@ def renew_certificates(lab, no_request_fails):
         for options in rounds:
             lab.follow("renew", options)
         assert files("ca.pem") == {(lab.memory / "ca/new/ca.pem").read_text()}
+        lab.follow("new-ca")
+    assert_no_host_differs(lab)
     assert (lab.restarted(before), lost(lab, prompts)) == (set(), [])
     assert [node.daemon_pid for node in lab.living()] == daemons
 
@@ -310,6 +390,8 @@ def upgrade(lab, no_request_fails):
         lab.settle(pool_mib=384, workers=4)
     assert (lab.restarted(before), lost(lab, prompts)) == (set(), [])
     assert smg_process(lab["host-a"]) != gateway
+    lab.type("each# kvtierctl revisions deny")  # as on hosts of 0.6.0; removing a host needs the permission
+    lab.follow("allow-revisions")
 
 
 def upgrade_the_endpoints(lab, no_request_fails):
@@ -385,8 +467,12 @@ RECIPES_BY_PLACEMENT = {
         roll_back_by_hand,
         truncated_weights_stop_at_the_first_host,
         change_weights,
+        switch_a_link_and_take_it_back,
+        switch_a_link_with_its_weights_id,
+        the_playbook_does_not_go_back_past_a_revision,
         change_an_image,
         resize_the_pool,
+        change_a_shared_setting,
         add_a_host,
         replace_a_host,
         renew_certificates,
