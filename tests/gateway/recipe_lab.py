@@ -20,7 +20,6 @@ from tests.support.stand_in_docker import StandInDocker
 from tests.support.waiting import wait_until
 
 PAGE = (CHECKOUT / "docs/recipes.md").read_text()
-MODEL = "qwen3"
 ENGINE = 'plugin = "refengine"\nargs.preset = "tiny"\nargs.l3-cooldown = "500ms"'
 
 # All that differs from the page: patterns in its text, and what the lab has in their place.
@@ -69,7 +68,6 @@ nodes = ["host-a"]
 [[engine]]
 name = "a"
 model = "/data/weights/qwen3"
-args.served-model-name = "{MODEL}"
 image = "registry.example.com/vllm-memcache:1"
 {ENGINE}
 args.prefix-cache = "off"  # so every hit is one of the pool
@@ -135,7 +133,9 @@ class Hosts(Cluster):
             self.type(f"{master}# kvtierctl switchover {name}")
             self.type(f"{name}# kvtierctl status")
 
-    def follow(self, mark: str, bundle_options: str = "", *, edits_hosts: bool = False) -> None:
+    def follow(
+        self, mark: str, bundle_options: str = "", *, apply_options: str = "", edits_hosts: bool = False
+    ) -> None:
         """Does what the page's blocks with this mark say. A diff is for the CA's copy, and may be for the hosts too."""
         own_files = [self[name].settings for name in self.members] if edits_hosts else []
         for language, text in blocks(mark):
@@ -144,7 +144,9 @@ class Hosts(Cluster):
                     self.patch(file, text)
             else:
                 for line in text.splitlines():
-                    self.type(line.replace("certs bundle", f"certs bundle {bundle_options}"))
+                    with_options = line.replace("certs bundle", f"certs bundle {bundle_options}")
+                    is_apply = "kvtierctl apply" in line
+                    self.type(f"{with_options} {apply_options if is_apply else ''}".rstrip())
 
     def type(self, line: str) -> None:
         """Runs a line on the hosts that its prompt names. It must succeed."""

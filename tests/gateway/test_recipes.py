@@ -17,7 +17,7 @@ import pytest
 
 from tests.e2e.model_files import write_model
 from tests.gateway.ansible_lab import needs_ansible
-from tests.gateway.recipe_lab import ENGINE, MODEL, PAGE, Hosts, blocks
+from tests.gateway.recipe_lab import ENGINE, PAGE, Hosts, blocks
 from tests.support.gateway_clients import Load, ask, errors, reference_texts
 from tests.support.gateway_lab import smg_process
 from tests.support.nodes import from_toml, merge
@@ -47,12 +47,12 @@ def model(lab):
 
 
 def texts(lab):
-    return reference_texts(lab.engine_url("host-a"), MODEL)
+    return reference_texts(lab.engine_url("host-a"), model(lab))
 
 
 @contextlib.contextmanager
 def requests(lab):
-    with Load(lab.url, texts(lab), clients=2, pause_seconds=0.2, model=MODEL) as load:
+    with Load(lab.url, texts(lab), clients=2, pause_seconds=0.2, model=model(lab)) as load:
         load.wait_for_more(4)
         yield load
         load.wait_for_more(10)
@@ -70,7 +70,7 @@ def watching_requests(lab, record_figures):
 
 
 def in_the_pool(lab, host, prompt):
-    return ask(lab.engine_url(host), prompt, model=MODEL).usage["kvtier"]["l3_tokens"] > 0
+    return ask(lab.engine_url(host), prompt, model=model(lab)).usage["kvtier"]["l3_tokens"] > 0
 
 
 def store_blocks(lab):
@@ -205,11 +205,15 @@ def assert_no_host_differs(lab):
     lab.type("host-a# kvtierctl status --cluster")
 
 
+def tuned_texts(lab):
+    """The texts of qwen3-v2, whose weights the engine b has too."""
+    return reference_texts(f"http://{lab.addresses['host-c']}:{lab.spare_port}", str(lab.weights / "coder"))
+
+
 @contextlib.contextmanager
 def both_versions_answer(lab):
     """Around a change of weights: no request fails, and each has the text of either. Yields the new texts."""
-    old = reference_texts(lab.engine_url("host-a"), MODEL)
-    new = reference_texts(f"http://{lab.addresses['host-c']}:{lab.spare_port}", str(lab.weights / "coder"))
+    old, new = texts(lab), tuned_texts(lab)
     assert old != new
     with requests(lab) as load:
         yield new
@@ -218,7 +222,7 @@ def both_versions_answer(lab):
 
 
 def all_answer(lab, wanted):
-    return all(reference_texts(lab.engine_url(host), MODEL) == wanted for host in lab.members)
+    return all(reference_texts(lab.engine_url(host), model(lab)) == wanted for host in lab.members)
 
 
 def truncated_weights_stop_at_the_first_host(lab, no_request_fails):
@@ -229,7 +233,7 @@ def truncated_weights_stop_at_the_first_host(lab, no_request_fails):
     file.write_bytes(whole[: len(whole) // 2])
     with no_request_fails():
         with pytest.raises(AssertionError, match="verdict: bad"):
-            lab.follow("weights")
+            lab.follow("weights", apply_options=f"--retire {model(lab)}")
         with pytest.raises(AssertionError, match=r"It failed on host-a: .* does not start"):
             lab.follow("weights-link")
     file.write_bytes(whole)
@@ -239,13 +243,12 @@ def truncated_weights_stop_at_the_first_host(lab, no_request_fails):
 
 
 def change_weights(lab, _no_request_fails):
-    prompts, before, old = store_blocks(lab), lab.pids(), texts(lab)
-    with both_versions_answer(lab) as new:
-        lab.follow("weights")
-        assert all_answer(lab, new)
-        assert lab.restarted(before) == {(host, "engine-a") for host in lab.members}
-        assert len(lost(lab, prompts)) == BLOCKS
-        lab.follow("roll-back")
+    """The reference engine's served name is always its path, so no client can go on with the old one."""
+    before, old, new = lab.pids(), texts(lab), tuned_texts(lab)
+    lab.follow("weights", apply_options=f"--retire {model(lab)}")
+    assert all(reference_texts(lab.engine_url(host), f"{model(lab)}-v2") == new for host in lab.members)
+    assert lab.restarted(before) == {(host, "engine-a") for host in lab.members}
+    lab.follow("roll-back")
     assert all_answer(lab, old)
 
 
@@ -267,12 +270,14 @@ def switch_a_link_with_its_weights_id(lab, _no_request_fails):
     lab.type("ca$ kvtierctl apply --cluster --wait")
     with_old_id = lab.copy.read_text()
 
+    prompts = store_blocks(lab)
     with both_versions_answer(lab) as new:
         with pytest.raises(AssertionError, match="would keep weights_id"):
             lab.follow("weights-id")
         lab.copy.write_text(with_old_id.replace('"one"', '"two"'))
         lab.follow("weights-id")
         assert all_answer(lab, new)
+        assert len(lost(lab, prompts)) == BLOCKS
         assert_no_host_differs(lab)
         lab.type(rollback)
     lab.copy.write_text(with_old_id)
