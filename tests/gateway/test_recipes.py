@@ -207,7 +207,7 @@ def assert_no_host_differs(lab):
 
 def tuned_texts(lab):
     """The texts of qwen3-v2, whose weights the engine b has too."""
-    return reference_texts(f"http://{lab.addresses['host-c']}:{lab.spare_port}", str(lab.weights / "coder"))
+    return reference_texts(f"http://127.0.0.1:{lab.spare_port}", str(lab.weights / "coder"))
 
 
 @contextlib.contextmanager
