@@ -181,7 +181,8 @@ class _LazyVerbs(Mapping[str, Any]):
 class _RootGroup(TyperGroup):
     def __init__(self, **attributes: Any) -> None:
         # Typer looks verbs up in ``commands``. Reading its values imports every verb, so the help uses only the names.
-        super().__init__(**attributes | {"commands": _LazyVerbs()})
+        attributes["commands"] = _LazyVerbs()
+        super().__init__(**attributes)
 
     def list_commands(self, ctx: Any) -> list[str]:
         return list(self.commands)

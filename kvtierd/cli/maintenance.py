@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-import getpass
-import os
 import platform
 from typing import Annotated
 
 import typer
 
 from kvtierd.base.wording import join_names
-from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, print_json, print_text
+from kvtierd.cli.common import (
+    JsonOption,
+    SettingsOption,
+    SocketOption,
+    connect,
+    operator_name,
+    print_json,
+    print_text,
+)
 from kvtierd.cli.completion import node_names
+from kvtierd.cli.interruption import set_interrupt_notice
 from kvtierd.control.messages import message_dict
 from kvtierd.control.v1 import control_pb2 as pb
 
@@ -37,6 +44,7 @@ def begin(
     JSON: node, is_out, was_out, is_master, not_told (the peers that have not confirmed it).
     """
     with connect(settings, socket) as client:
+        set_interrupt_notice("the mark may have changed", "kvtierctl status --cluster shows who is out")
         reply = client.maintenance(node=node, is_out=True, by=_name_operator(), reason=reason)
     _print_reply(reply, as_json)
 
@@ -53,17 +61,13 @@ def end(
     JSON: as maintenance begin.
     """
     with connect(settings, socket) as client:
+        set_interrupt_notice("the mark may have changed", "kvtierctl status --cluster shows who is out")
         reply = client.maintenance(node=node, is_out=False, by=_name_operator(), reason="")
     _print_reply(reply, as_json)
 
 
 def _name_operator() -> str:
-    """Returns "user@host"; under sudo, with the user who ran that."""
-    try:
-        user = os.environ.get("SUDO_USER") or getpass.getuser()
-    except (KeyError, OSError):  # an account without a name, as in a container
-        user = str(os.getuid())
-    return f"{user}@{platform.node()}"
+    return f"{operator_name()}@{platform.node()}"
 
 
 def _print_reply(reply: pb.MaintenanceReply, as_json: bool) -> None:

@@ -21,8 +21,8 @@ def load_tokenizer(path: Path) -> Encode:
     tokenizers = import_optional("tokenizers", "count tokens")
     file = path / "tokenizer.json" if path.is_dir() else path
     try:
-        tokenizer = tokenizers.Tokenizer.from_file(str(file))
-    except Exception as error:  # noqa: BLE001 - the library raises bare Exception
+        tokenizer = tokenizers.Tokenizer.from_file(file).compile()
+    except (OSError, ValueError) as error:
         raise WorkloadError(
             f"cannot load the tokenizer {file}",
             why=str(error),
@@ -31,12 +31,10 @@ def load_tokenizer(path: Path) -> Encode:
             code="workload.tokenizer",
         ) from None
 
-    tokenizer.no_truncation()  # some files carry the settings of their training
-    tokenizer.no_padding()
-
     def encode(text: str) -> list[int]:
         valid = text.encode("utf-8", "replace").decode()  # the library refuses half a surrogate pair
-        ids: list[int] = tokenizer.encode(valid, add_special_tokens=False).ids
+        # Some files carry the padding and truncation of their training.
+        ids: list[int] = tokenizer.encode(valid, add_special_tokens=False, padding=None, truncation=None).ids
         return ids
 
     return encode

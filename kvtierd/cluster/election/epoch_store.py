@@ -236,11 +236,10 @@ class SeenEpochStore:
                 hint="move it away if this node has changed clusters",
                 code="cluster.epoch-foreign",
             )
-        epoch = content["epoch"]
-        master = content["master"]
+        epoch: int = content["epoch"]
         self.epoch = epoch
-        self.master = master
-        return self.epoch
+        self.master = content["master"]
+        return epoch
 
     def try_follow(self, epoch: int, master: str) -> bool:
         """Returns whether the fence lets this node follow the master, and first persists a higher epoch.

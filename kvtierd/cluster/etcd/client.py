@@ -123,9 +123,9 @@ class EtcdClient:
             keeping = stubs.LeaseStub(self._ensure_channel()).LeaseKeepAlive(
                 iter([request]), timeout=self._attempt_seconds, metadata=_METADATA
             )
-            answer: pb.LeaseKeepAliveResponse
-            async for answer in keeping:
+            async for received in keeping:
                 keeping.cancel()
+                answer: pb.LeaseKeepAliveResponse = received
                 await self._accept_answer(endpoint, answer.header.cluster_id)
                 return answer
         except _ERRORS as error:

@@ -372,7 +372,9 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
 
 
 def _mark_to_wire(mark: MaintenanceMark) -> pb.MaintenanceMark:
-    return pb.MaintenanceMark(**mark._asdict() | {"models": [model._asdict() for model in mark.models]})
+    fields = mark._asdict()
+    fields["models"] = [model._asdict() for model in mark.models]
+    return pb.MaintenanceMark(**fields)
 
 
 def _placed_engines_to_wire(engines: Sequence[PlacedEngine]) -> list[pb.PlacedEngine]:

@@ -91,16 +91,15 @@ class ForwardingVerbs:
         )
         membership = self._node.membership
         master = membership.master
-        reply: pb.SwitchoverReply
         if not membership.is_clustered or master in {"", membership.name}:
-            reply = await call_handler(self._local_handlers["Switchover"], request)
-            return reply
+            own_reply: pb.SwitchoverReply = await call_handler(self._local_handlers["Switchover"], request)
+            return own_reply
         call = ForwardedCall("Switchover", request.SerializeToString(), user)
         answer = await self._ask_peer(master, call, max(wait_seconds, max_wait_seconds) + SWITCHOVER_SECONDS)
         if not isinstance(answer, bytes):
             message = f"on {master}: {answer.message}"
             raise ClusterError(message, why=answer.why, hint=answer.hint, code=answer.stable_code)
-        reply = parse_message(pb.SwitchoverReply.DESCRIPTOR, answer)
+        reply: pb.SwitchoverReply = parse_message(pb.SwitchoverReply.DESCRIPTOR, answer)
         return reply
 
     async def _ask_peer(self, name: str, call: ForwardedCall, timeout_seconds: float) -> bytes | ClusterError:

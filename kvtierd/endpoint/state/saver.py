@@ -106,10 +106,10 @@ class StateSaver:
         for client in self._state.clients:
             if not client.joined:
                 continue
-            parts += [client.traffic.layerwise, client.traffic.has_queried, dict(client.list_statuses)]
+            parts += [client.traffic.layerwise, client.traffic.has_queried, client.list_statuses.copy()]
             for process in (client, *client.by_rank.values()):
                 parts += [process.identity, process.provider, process.left, process.joins]
-                parts += [dict(process.rank_owners), tuple(process.carried)]
+                parts += [process.rank_owners.copy(), tuple(process.carried)]
         return parts
 
     def _write_snapshot(self, value: dict[str, Any]) -> None:

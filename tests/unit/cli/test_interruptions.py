@@ -27,6 +27,8 @@ CASES = [
     ("drain a", "ControlUnit", ["gets requests again", "kvtierctl drain a"]),
     ("switchover n2", "Switchover", ["n2 goes on", "kvtierctl peers"]),
     ("promote --force", "Promote", ["goes on", "kvtierctl peers"]),
+    ("maintenance begin n2", "Maintenance", ["may have changed", "kvtierctl status --cluster"]),
+    ("maintenance end n2", "Maintenance", ["may have changed", "kvtierctl status --cluster"]),
     ("l3 detach a", "SwitchL3", ["goes on detaching", "kvtierctl why a"]),
     ("purge --yes", "Purge", ["may still hold", "kvtierctl purge --yes"]),
     ("policy reset", "ResetPolicy", ["goes on", "kvtierctl policy show"]),

@@ -85,10 +85,10 @@ def storage_json(context: EngineContext, extra: Mapping[str, Any], remarks: Rema
         return None
     try:
         base = SglangStorageConf.from_local(context.local_conf)
-        fields = base.model_dump(exclude={"extra"})
+        fields = base.model_dump(exclude={"extra", "prefetch_threshold"})
         if not uses_hcom(context.local_conf.protocol):
             fields["hcom_url"] = None
-        conf = SglangStorageConf(**(fields | {"prefetch_threshold": threshold, "extra": extra_keys}))
+        conf = SglangStorageConf(**fields, prefetch_threshold=threshold, extra=extra_keys)
         return render_sglang_storage(conf, version, a3=context.series == "A3")
     except ConfError as error:
         remarks.refuse(error.stable_code, f"args: {EXTRA_CONFIG}: {error.message}", error.hint)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tokenizers import Tokenizer
+from tokenizers import Tokenizer, Truncation
 from tokenizers.models import WordLevel
 from tokenizers.pre_tokenizers import Whitespace
 
@@ -184,6 +184,7 @@ def test_the_engine_s_tokenizer_counts(tmp_path: Path) -> None:
     words = {word: number for number, word in enumerate(["[UNK]", "one", "two", "three", "four"])}
     tokenizer = Tokenizer(WordLevel(words, unk_token="[UNK]"))
     tokenizer.pre_tokenizer = Whitespace()
+    tokenizer.truncation = Truncation(max_length=2)  # as left by a training
     tokenizer.save(str(tmp_path / "tokenizer.json"))
     question = {"question": "one two three four one", "answer": ""}
     path = lines(tmp_path / "qa.jsonl", question, question)
