@@ -13,6 +13,7 @@ import io
 import itertools
 import json
 import re
+import sys
 import zlib
 from collections.abc import Callable, Generator, Iterator, Mapping
 from pathlib import Path
@@ -156,7 +157,10 @@ def _decompress(stored: io.BufferedReader[Any], path: Path) -> Iterator[io.Buffe
 
 def _import_zstd(path: Path) -> Any:
     try:
-        from backports import zstd
+        if sys.version_info >= (3, 14):
+            from compression import zstd
+        else:
+            from backports import zstd
     except ImportError:
         from kvtierd.base.extras import install_hint
 

@@ -93,6 +93,7 @@ STAGES = (
     ),
     Stage("slow", Level.CI, 12, ("make test-slow",), ("slow",), RELEASES),
     Stage("node", Level.CI, 12, ("make test-e2e",), ("e2e",), RELEASES),
+    Stage("newest-python", Level.CHECK, 2, ("tests/check/newest_python.sh",)),
     Stage("simulations", Level.CHECK, 4, ("make test-sim",), ("simulation",)),
     Stage(
         "monitoring",

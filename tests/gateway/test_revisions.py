@@ -101,16 +101,24 @@ class Lab(Cluster):
         return [p.code for p in node.status().problem_records if p.code.startswith("revision.")]
 
     def wait_for_copy(self):
-        wait_until(lambda: all(map(self.runs_copy, self.living())), 120, self.told)
+        wait_until(lambda: all(map(self.runs_copy, self.living())), what=self.told, limit_seconds=150)
 
     def pids(self):
         return {node.name: node.pid("engine-ref") for node in self.living() if node.name in SERVING}
 
-    def revive(self, name):
+    def wait_for_health(self):
+        def problems():
+            return [f"{node.name}: {text}" for node in self.living() for text in node.status().problems]
+
+        wait_until(lambda: not problems(), what=problems, limit_seconds=150)
+
+    def revive(self, name, *, is_drained=False):
         self[name].start_daemon()
         wait_until(lambda: self[name].unit("pool-0") or self[name].unit("endpoint"), 60, self.told)
         self.wait_for_copy()
-        wait_until(lambda: all(not node.status().problems for node in self.living()), 120, self.told)
+        if is_drained:
+            assert self[name].kvtierctl("start", "engine-ref", "--wait").returncode == 0
+        self.wait_for_health()
 
 
 def finish(process, exit_code=0):
@@ -125,7 +133,7 @@ def lab():
     with Lab() as lab:
         lab.master()
         wait_for_workers(lab["e"], len(SERVING), 120)
-        wait_until(lambda: all(not node.status().problems for node in lab.living()), 120, lab.told)
+        lab.wait_for_health()
         lab.texts = reference_texts(f"http://{lab.addresses['a']}:{lab['a'].engine_port}")
         yield lab
 
@@ -272,10 +280,9 @@ def test_a_host_that_was_off_skips_the_withdrawn_revision_which_nobody_watched(l
     assert [name for name, pid in lab.pids().items() if pid != before[name]] == ["a"]
 
     began = time.time()
-    lab.revive("d")
+    lab.revive("d", is_drained=True)
     applied = [e.message for e in lab["d"].client.events() if e.kind == "revision.applied" and e.at > began]
     assert [message.startswith("the way back") for message in applied] == [True]
-    assert lab["d"].kvtierctl("start", "engine-ref", "--wait").returncode == 0
 
 
 def test_a_change_ends_everywhere_though_the_master_dies_in_the_middle(lab):

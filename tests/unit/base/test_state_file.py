@@ -55,7 +55,7 @@ def test_a_newer_file_is_read_as_far_as_it_is_understood(tmp_path):
         (b'{"version": 0}', "0 is no format version"),
         (b'{"version": 1}', "it has no 'mib'"),
         (b"\xff{}", "codec can't decode"),
-        (b"[" * 100_000, "recursion"),
+        (b"[" * 100_000, "while decoding a JSON array"),
     ],
 )
 def test_damage_is_said_once_with_what_follows_and_the_file_is_kept(tmp_path, content, why):

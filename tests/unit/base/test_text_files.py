@@ -7,7 +7,6 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from backports import zstd
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -24,6 +23,7 @@ from kvtierd.base.text_files import (
 )
 from kvtierd.errors import WorkloadError
 from kvtierd.node.planning.inputs import read_inventory
+from tests.support.zstd import zstd
 
 BOM = b"\xef\xbb\xbf"
 PACKINGS = [(bytes, ""), (gzip.compress, ".1.gz"), (zstd.compress, ".zst")]
@@ -152,7 +152,7 @@ def test_limits_bound_the_memory_for_one_endless_line(file, pack, suffix):
 
 
 def test_zstd_without_its_package_names_the_package(file, monkeypatch):
-    monkeypatch.setitem(sys.modules, "backports", None)
+    monkeypatch.setitem(sys.modules, zstd.__name__.partition(".")[0], None)
     assert error_of(read_text, file(zstd.compress(b"text"), ".zst")).kind == "missing-package"
 
 

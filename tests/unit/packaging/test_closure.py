@@ -37,6 +37,7 @@ def test_what_is_not_locked_is_not_built(lock):
         read_lock_entries(lock, {"beta"})
 
 
+@pytest.mark.memcache_wheel
 def test_the_bundle_has_what_runs_and_nothing_for_developers():
     base = dependency_closure(["kvtierd"], extras=frozenset({"memcache"}))
     assert {"kvtierd", "grpcio", "typer", "pydantic-core", "memcache-hybrid", "memfabric-hybrid"} <= base

@@ -25,7 +25,7 @@ def connect() -> None:
     [
         (lambda: Path("/etc/passwd").read_text(), "open('/etc/passwd')"),
         (lambda: os.listdir("/"), "os.listdir('/')"),
-        (lambda: Path("/etc/passwd").exists(), "os.stat"),
+        (lambda: Path("/etc/passwd").stat(), "os.stat"),
         (lambda: os.access("/", os.R_OK), "os.access('/')"),
         (connect, "socket."),
         (lambda: subprocess.run(["/bin/true"], check=True), "subprocess.Popen"),

@@ -4,7 +4,6 @@ import os
 from pathlib import Path
 
 import pytest
-from backports import zstd
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -13,6 +12,7 @@ from kvtierd.workload.dataset.convert import ConvertOptions, convert
 from kvtierd.workload.dataset.records import Skips
 from kvtierd.workload.dataset.requests import RequestReader
 from tests.support.mentions import Mentions
+from tests.support.zstd import zstd
 
 DATA = Path(__file__).parents[3] / "fixtures" / "dataset"
 

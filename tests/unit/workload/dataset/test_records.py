@@ -2,10 +2,10 @@ import gzip
 import json
 
 import pytest
-from backports import zstd
 
 from kvtierd.errors import WorkloadError
 from kvtierd.workload.dataset.records import Skips, read_records, read_values
+from tests.support.zstd import zstd
 
 
 def records(path, skips=None, **more):
