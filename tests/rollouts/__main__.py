@@ -24,6 +24,7 @@ def parse_arguments():
     amount.add_argument(
         "--mutants", nargs="*", metavar="WORD", help="take out each rule, or those with a word in their name"
     )
+    parser.add_argument("--revisions", action="store_true", help="draw scripts with revisions from the seeds")
     parser.add_argument("--processes", type=int, default=1)
     parser.add_argument("--verbose", action="store_true", help="print each trace")
     parser.add_argument(
@@ -45,6 +46,7 @@ def main():
     if os.environ.get("PYTHONHASHSEED") != "0":  # the order of sets must be the same in every run
         command = [sys.executable, "-m", "tests.rollouts", *sys.argv[1:]]
         os.execve(sys.executable, command, os.environ | {"PYTHONHASHSEED": "0"})
+    from tests.rollouts.revision_scripts import draw_revision_script
     from tests.rollouts.runner import run_scripts, shrink
     from tests.rollouts.scripts import Script, draw_script
 
@@ -54,7 +56,7 @@ def main():
     if arguments.script:
         scripts = [Script.parse(file.read_text(), file.stem) for file in arguments.script]
     else:
-        scripts = map(draw_script, choose_seeds(arguments))
+        scripts = map(draw_revision_script if arguments.revisions else draw_script, choose_seeds(arguments))
     runs_by_violation = collections.defaultdict(list)
     cpu_seconds = []
     for outcome in run_scripts(scripts, arguments.processes):

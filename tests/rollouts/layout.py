@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
+import re
+import tomllib
 
 from tests.rollouts.world.driver import PLUGIN
 
 OPTION_FILE = "/etc/engine.yaml"
 FIRST_PORT = 8100
-FEATURES = frozenset({"group", "pool", "gateway", "config", "flush", "retries", "clients", "long-loads"})
+FEATURES = frozenset(
+    {"group", "pool", "gateway", "config", "flush", "retries", "clients", "long-loads", "revisions"}
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -17,6 +21,7 @@ class Layout:
 
     An engine's first letter is its model. An engine of model ``w`` spans all the hosts that name the engine.
     The first host is the master and runs the gateway. A cluster always has a pool, as its settings must.
+    With ``revisions``, all hosts begin with the same main file and allow revisions.
     """
 
     engines_by_host: dict[str, tuple[str, ...]]
@@ -83,8 +88,15 @@ class HostSettings:
     gateway_node: str = ""
 
     def as_toml(self, directory):
+        return "\n".join([*self._host_lines(directory), *self._shared_lines()]) + "\n"
+
+    def _host_lines(self, directory):
         lines = ["[node]", 'series = "emulated"', f'name = "{self.host}"', "[observe]", 'exporter = "off"']
         lines += ["[paths]", *(f'{key} = "{directory / key}"' for key in ("state", "runtime", "logs"))]
+        return lines
+
+    def _shared_lines(self):
+        lines = []
         if len(self.layout.engines_by_host) > 1:
             lines += self._cluster_lines()
         if "pool" in self.layout.features:
@@ -95,9 +107,12 @@ class HostSettings:
             lines += [f'nodes = ["{self.gateway_node or self.layout.master}"]'] if is_cluster else []
             lines += [f'model = "{self.gateway_model}"'] if self.gateway_model else []
             lines += [f'api_key_file = "/etc/{self.gateway_key}.key"'] if self.gateway_key else []
-        for engine in self.names:
+        for engine in self._listed_engines():
             lines += self._engine_lines(engine)
-        return "\n".join(lines) + "\n"
+        return lines
+
+    def _listed_engines(self):
+        return self.names
 
     def _cluster_lines(self):
         peers = ", ".join(
@@ -108,25 +123,80 @@ class HostSettings:
 
     def _engine_lines(self, engine):
         features = self.layout.features
-        hosts = self.layout.hosts_of(self.host, engine)
         lines = [
             "[[engine]]",
-            f'name = "{self.names[engine]}"',
+            *self._place_lines(engine),
             f'plugin = "{PLUGIN}"',
             f'python = "{python_path("engine")}"',
             f'model = "{model_path(engine[0])}"',
             'host = "0.0.0.0"',
-            f"port = {FIRST_PORT + self.layout.engines_by_host[self.host].index(engine)}",
             *(f'env.{key} = "{self.values[key]}"' for key in "XY"),
         ]
         lines += [f'env.API_KEY = "{self.api_key}"'] if self.api_key else []
-        lines += [f"nodes = {list(hosts)}", "args.spans-hosts = true"] if len(hosts) > 1 else []
         lines += [f'group = "{engine[0]}"'] if "group" in features else []
         lines += [f'args.config = "{OPTION_FILE}"'] if "config" in features else []
         lines += [f'args.served-name = "{self.served_name}"'] if self.served_name else []
         lines += ['ready_within = "30m"'] if "long-loads" in features else []
         lines += ["args.flush = true"] if "flush" in features else []
         return lines
+
+    def _place_lines(self, engine):
+        hosts = self.layout.hosts_of(self.host, engine)
+        port = FIRST_PORT + self.layout.engines_by_host[self.host].index(engine)
+        lines = [f'name = "{self.names[engine]}"', f"port = {port}"]
+        lines += [f"nodes = {list(hosts)}", "args.spans-hosts = true"] if len(hosts) > 1 else []
+        return lines
+
+
+@dataclasses.dataclass
+class SharedSettings(HostSettings):
+    """A main file that fits every host, since a drop-in has the rest. The digit in an engine's name gives its port.
+
+    Attributes:
+        nodes: By engine, the hosts that run it.
+    """
+
+    nodes: dict[str, list[str]] = dataclasses.field(default_factory=dict)
+
+    @classmethod
+    def first(cls, layout, host):
+        settings = cls(layout, host, list(layout.engines_by_host), {})
+        for name, engines in layout.engines_by_host.items():
+            for engine in engines:
+                settings.nodes.setdefault(engine, []).append(name)
+        settings.read(settings.as_toml())
+        return settings
+
+    def as_toml(self, directory=None):
+        return "\n".join(self._shared_lines()) + "\n"
+
+    def drop_in(self, directory, ca_file):
+        return "\n".join([*self._host_lines(directory), "[cluster]", f'tls.ca = "{ca_file}"']) + "\n"
+
+    def read(self, text):
+        """Takes the engines and values of a text that ``as_toml`` has made."""
+        self.nodes = {engine["name"]: engine["nodes"] for engine in tomllib.loads(text)["engine"]}
+        self.names = {engine: engine for engine, hosts in self.nodes.items() if self.host in hosts}
+        self.values |= values_in(text)
+
+    def _listed_engines(self):
+        return self.nodes
+
+    def _place_lines(self, engine):
+        lines = [
+            f'name = "{engine}"',
+            f"port = {FIRST_PORT + int(engine[1:])}",
+            f"nodes = {self.nodes[engine]}",
+        ]
+        lines += ["args.spans-hosts = true"] if engine.startswith("w") else []
+        return lines
+
+
+def values_in(text):
+    """Returns ``X``, ``Y`` and ``P`` of a main file."""
+    tables = tomllib.loads(text)
+    python = re.search(r"/opt/python-(\w+)/", tables["meta"]["python"])[1]
+    return tables["engine"][0]["env"] | {"P": python}
 
 
 # What leaves every unit ready, and turns the clients away. Each edits a host's settings.

@@ -91,7 +91,7 @@ def _run(script, directory, sender):
 def shrink(outcome):
     """Leaves out each step and feature without which the first violation still happens."""
     violation = next(iter(outcome.violations))
-    for feature in sorted(outcome.script.layout.features):
+    for feature in sorted(outcome.script.layout.features - {"revisions"}):
         layout = outcome.script.layout
         smaller = Layout(layout.engines_by_host, layout.features - {feature})
         outcome = _if_it_fails(dataclasses.replace(outcome.script, layout=smaller), violation) or outcome

@@ -8,16 +8,21 @@ from tests.rollouts.judge.progress import members_of, missing_values, slots_of, 
 from tests.rollouts.judge.service import watch_status
 from tests.rollouts.judge.wishes import NOTICE_SECONDS
 from tests.rollouts.last_change import LastChange
+from tests.rollouts.revision_scripts import SETTLE
+from tests.rollouts.revision_steps import RevisionSteps
+from tests.rollouts.signer import TIMEOUT_SECONDS
 from tests.rollouts.steps import Steps
 
 BASE_LIMIT_SECONDS = 180.0
 LIMIT_SECONDS_PER_UNIT = 30.0
 STILL_SECONDS = 150.0  # without any start of a unit; longer than an engine waits for the pool
 PATIENCE_SECONDS = 30.0  # likewise, until the operator reads the status
+VERDICTS_SECONDS = 2 * TIMEOUT_SECONDS  # hosts may wait for each other's verdicts without any start
 
 
 async def play(world, script):
-    steps = Steps(world)
+    has_revisions = "revisions" in world.layout.features
+    steps = RevisionSteps(world) if has_revisions else Steps(world)
 
     async def find_unexplained_work():
         return await unexplained_work(world, steps.operator)
@@ -28,12 +33,31 @@ async def play(world, script):
     await asyncio.sleep(NOTICE_SECONDS)
     world.judge.least_serving = {model: world.judge.count_serving(model) for model in "mnw"}
     world.loop.start(watch_status(world, steps.operator))
+    if has_revisions:
+        await _play_revisions(world, steps, script)
+        return
     for line in script.steps:
         await steps.run(line)
     await _end_faults(world, steps, script)
     has_finished = await _finishes(world, steps, "4", "the script", find_unexplained_work)
     if has_finished:
         await _make_last_change(world, steps, script)
+
+
+async def _play_revisions(world, steps, script):
+    """Runs the steps. At each ``settle``, and after the last step, the faults end and invariant 11 must come to hold."""
+
+    async def find_work():
+        return await world.judge.revisions.find_work(steps.signer, steps.operator)
+
+    for line in (*script.steps, SETTLE):
+        if line != SETTLE:
+            await steps.run(line)
+            continue
+        world.trace(f"> {line}")
+        await _end_faults(world, steps, script)
+        if not await _finishes(world, steps, "11", "the faults", find_work, more_seconds=VERDICTS_SECONDS):
+            return
 
 
 async def _end_faults(world, steps, script):
@@ -65,10 +89,10 @@ async def _make_last_change(world, steps, script):
     await _finishes(world, steps, "10", "the last change", find_missing_values, change.spare_commands)
 
 
-async def _finishes(world, steps, invariant, what, find_work, commands=0):
+async def _finishes(world, steps, invariant, what, find_work, commands=0, more_seconds=0.0):
     """Waits until ``find_work`` has found nothing for a moment. Reports the invariant if it does not get there."""
     limit_seconds = BASE_LIMIT_SECONDS + LIMIT_SECONDS_PER_UNIT * len(slots_of(world))
-    limit_seconds += commands * 2 * PATIENCE_SECONDS
+    limit_seconds += commands * 2 * PATIENCE_SECONDS + more_seconds
     began_seconds = busy_seconds = world.now_seconds
     while world.now_seconds - busy_seconds < NOTICE_SECONDS:
         await asyncio.sleep(1)
@@ -78,7 +102,8 @@ async def _finishes(world, steps, invariant, what, find_work, commands=0):
         busy_seconds = world.now_seconds
         if any(run.is_in_long_load for run in world.running()):
             began_seconds = busy_seconds
-        is_stuck = busy_seconds - max(began_seconds, _last_start_seconds(world)) > STILL_SECONDS
+        still_seconds = busy_seconds - max(began_seconds, _last_start_seconds(world))
+        is_stuck = still_seconds > STILL_SECONDS + more_seconds
         if is_stuck or busy_seconds - began_seconds > limit_seconds:
             await _trace_status(world, steps)
             world.violate(invariant, f"{busy_seconds - began_seconds:.0f} s after {what}: {'; '.join(work)}")

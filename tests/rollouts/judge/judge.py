@@ -8,6 +8,7 @@ import math
 
 from tests.rollouts.judge.contact import DECISION_SECONDS, Contact
 from tests.rollouts.judge.failures import Failures
+from tests.rollouts.judge.revisions import Revisions
 from tests.rollouts.judge.service import CHECK_OUTAGE_SECONDS, check_outage
 from tests.rollouts.judge.turns import Turns
 from tests.rollouts.judge.wishes import NOTICE_SECONDS, Wish
@@ -36,6 +37,7 @@ class Judge:
         self.contact = Contact(world)
         self.failures = Failures(world)
         self.turns = Turns(world, self.contact)
+        self.revisions = Revisions(world)
         self.edited_seconds = collections.defaultdict(lambda: -1e9)
         self.linked_seconds = collections.defaultdict(lambda: -1e9)
         self.least_serving = {}
@@ -60,6 +62,7 @@ class Judge:
 
     def daemon_started(self, host):
         self.contact.end_outage(("daemon", host.name))
+        self.revisions.note_fault()
         loop = self._world.loop
         loop.call_later(NOTICE_SECONDS, self._drop_edited_wishes, host, context=loop.context)
 
@@ -70,9 +73,25 @@ class Judge:
 
     def daemon_ended(self, host):
         self.contact.begin_outage(("daemon", host.name), host.name, self._world.hosts.keys() - {host.name})
+        self.revisions.note_fault()
 
-    def event_logged(self, host, kind):
+    def file_replaced(self, host, old_engines):
+        """Takes a daemon's replacement of its main file for an operator's edit and ``apply`` on that host."""
+        now_seconds = self._world.now_seconds
+        self.edited_seconds[host.name] = now_seconds
+        for slot in {*old_engines, *host.settings.names, "pool", "meta"}:
+            wish = self.wish(host, slot)
+            wish.owe_nothing()  # invariant 11 asks for the file's values
+            wish.asked_seconds = now_seconds
+            wish.is_stopped = slot in old_engines and slot not in host.settings.names
+            wish.starts_freely |= slot in host.settings.names and slot not in old_engines
+            if wish.is_stopped:
+                self.turns.end((host.name, slot))
+
+    def event_logged(self, host, kind, message):
         self.event_counts[kind] += 1
+        if kind == "revision.failed":
+            self.revisions.failure_logged(host, message)
         if kind == "clients.outage":
             world = self._world
             world.loop.call_later(CHECK_OUTAGE_SECONDS, check_outage, world, context=world.loop.context)

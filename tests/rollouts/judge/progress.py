@@ -23,7 +23,9 @@ def missing_values(world):
     """Returns a sentence for each unit that does not serve with what its host's files say, and for other open work."""
     work = _unfinished_work(world, set())
     for host, slot in slots_of(world):
-        run = host.backend.last_runs[slot]
+        run = host.backend.last_runs.get(slot)
+        if run is None:
+            continue
         lacking = {
             key: host.settings.values[key] for key, _ in run.values.items() - host.settings.values.items()
         }
@@ -52,7 +54,9 @@ def slots_of(world):
 
 
 def members_of(world):
-    return [world.hosts[name] for name in world.master.settings.peers]
+    """Returns the hosts of the cluster, without those that are off until a step switches them on."""
+    hosts = [world.hosts[name] for name in world.master.settings.peers]
+    return [host for host in hosts if not host.stays_off]
 
 
 def _why_unfinished(world, host, slot):

@@ -15,9 +15,10 @@ from kvtierd.control.handlers import grpc_service
 from kvtierd.daemon.loop import NodeDaemon
 from kvtierd.host.view import HostView
 from kvtierd.node.access import HostAccess
+from kvtierd.revisions.main_file import allow_revisions
 from kvtierd.rollout.boot_settings import choose_settings
 from kvtierd.units.backend_choice import BackendChoice
-from tests.rollouts.layout import OPTION_FILE, HostSettings, model_path
+from tests.rollouts.layout import OPTION_FILE, HostSettings, SharedSettings, model_path, values_in
 from tests.rollouts.world.backend import SimulatedBackend
 from tests.rollouts.world.driver import make_plugins
 from tests.rollouts.world.grpc_wire import GrpcStandIn
@@ -56,8 +57,10 @@ class NoServiceManager:
 
 class Host:
     """Attributes:
+    daemon: That of ``daemon_loop``, once it is built.
     daemon_loop: The loop of the present or last daemon.
     mounted_seconds: From when on the weights are there.
+    stays_off: It is off until a step switches it on.
     writes_until_kill: The daemon is killed when it has replaced so many more files; 0: it is not.
     """
 
@@ -76,15 +79,26 @@ class Host:
         self.weights_read_seconds = 0.05
         self.mounted_seconds = 0.0
         self.writes_until_kill = 0
+        self.stays_off = False
+        self.daemon = None
         self.daemon_loop = None
         self.daemon_started_seconds = 0.0
         self._next_start = None
         self._old_loops = []  # see ``SimulatedLoop._tasks``
         (self.directory / "root/proc").mkdir(parents=True)
         (self.directory / "root/proc/meminfo").write_text(MEMINFO)
+        if "revisions" in layout.features:
+            self._prepare_for_revisions()
         self.write_settings()
 
     # -- files
+
+    def _prepare_for_revisions(self):
+        self.settings = SharedSettings.first(self.world.layout, self.name)
+        (self.directory / "conf.d").mkdir()
+        drop_in = self.settings.drop_in(self.directory, self.world.ca_file)
+        (self.directory / "conf.d/host.toml").write_text(drop_in)
+        allow_revisions(self.settings_file)
 
     @property
     def settings_file(self):
@@ -110,9 +124,22 @@ class Host:
         return Path(path).read_text() if is_own_file else None
 
     def count_write(self, file_name):
+        if file_name == self.settings_file.name:
+            loop = self.world.loop
+            loop.call_soon(self._read_new_settings, self.settings_file.read_text(), context=loop.context)
         if self.writes_until_kill == 1:
             self.kill_daemon(f"after writing {file_name}")
         self.writes_until_kill = max(0, self.writes_until_kill - 1)
+
+    def _read_new_settings(self, old_text):
+        """Follows the daemon's replacement of the main file, so that ``settings`` has what that file says."""
+        text = self.settings_file.read_text()
+        old_engines = set(self.settings.names)
+        self.settings.read(text)
+        values = " ".join(f"{key}={value}" for key, value in values_in(text).items())
+        self.world.trace(f"  the file of {self.name} gets {values} {','.join(self.settings.nodes)}")
+        self.world.judge.file_replaced(self, old_engines)
+        self.world.judge.revisions.file_replaced(self, old_text, text)
 
     def listener_on(self, port):
         return next(
@@ -125,12 +152,19 @@ class Host:
     def has_daemon(self):
         return self.daemon_loop is not None and self.daemon_loop.is_alive
 
+    @property
+    def listens_to_peers(self):
+        servers = self.world.network.servers
+        own = [server for address, server in servers.items() if not address.startswith("control")]
+        return any(server.is_started and server.process.loop is self.daemon_loop for server in own)
+
     def start_daemon(self):
         for name in ("state", "runtime", "logs"):
             (self.directory / name).mkdir(exist_ok=True)
         system = SimulatedSystem(self)
         context = context_with_clock(self.clock).run(context_with_system, system)
         self._old_loops.append(self.daemon_loop)
+        self.daemon = None
         self.daemon_loop = DaemonLoop(self, context)
         self.daemon_started_seconds = self.world.now_seconds
         self.world.judge.daemon_started(self)
@@ -153,10 +187,10 @@ class Host:
             start = choose_settings(self.settings_file)
             start.record_start()
             choice = BackendChoice(self.backend, "")
-            daemon = NodeDaemon(
+            self.daemon = NodeDaemon(
                 self.settings_file, start.settings, choice, access=access, fallback=start.fallback
             )
-            await daemon.run(NoServiceManager())
+            await self.daemon.run(NoServiceManager())
         except Exception as error:
             self.world.report_error("the daemon has crashed", error)
         self._end_daemon()

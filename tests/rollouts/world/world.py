@@ -9,9 +9,11 @@ import logging
 import random
 import re
 import traceback
+from unittest import mock
 
 import structlog
 
+from kvtierd.cluster.certificates import authority
 from tests.rollouts.world.clients import Clients
 from tests.rollouts.world.event_loop import Scheduler, SimulatedLoop
 from tests.rollouts.world.grpc_wire import Network
@@ -47,6 +49,8 @@ class World:
         self.network = Network(self.scheduler, self.loop)
         self.pool = SimulatedPool(self)
         self.clients = Clients(self)
+        self.ca_file = directory / "ca" / authority.CA_CERTIFICATE
+        self.authority = _make_authority(self.ca_file.parent) if "revisions" in layout.features else None
         self.hosts = {name: Host(self, name) for name in layout.engines_by_host}
         self.master = self.hosts[layout.master]
 
@@ -109,8 +113,13 @@ class World:
         elif loop.is_alive and "kind" in record:
             unit = record.get("unit", "").removeprefix("kvtier-")
             self.trace(f"      {loop.host.name} {unit} [{record['kind']}] {record['event']}")
-            self.judge.event_logged(loop.host, record["kind"])
+            self.judge.event_logged(loop.host, record["kind"], record["event"])
         raise structlog.DropEvent
+
+
+def _make_authority(directory):
+    with mock.patch.object(authority, "KEY_BITS", 2048):  # a full key takes up to a second
+        return authority.make_authority(directory)
 
 
 def _stack_of(event):

@@ -1,0 +1,133 @@
+"""The operator in the CA's directory: does what ``apply --cluster`` and ``rollback --cluster`` do, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+
+from kvtierd.errors import ClusterError
+from kvtierd.revisions.model import (
+    DRAFT_NUMBER,
+    MAX_NUMBER,
+    ClusterRevision,
+    Content,
+    History,
+    HistoryQuery,
+    Offer,
+    Preview,
+    Progress,
+)
+from kvtierd.revisions.proposal import Head, complete_revision, is_signed_already
+from kvtierd.revisions.signature import sign_revision, unpack_revision
+from kvtierd.rollout.verdict.checks import Thresholds
+from kvtierd.settings.cluster import ClusterSettings
+from tests.rollouts.layout import SharedSettings
+
+TIMEOUT_SECONDS = 120.0
+WINDOW_SECONDS = 5.0
+POLL_SECONDS = 0.05
+
+
+class Signer:
+    """Calls the daemons' handlers directly, since their servers admit kvtierctl only by its certificate.
+
+    Attributes:
+        copy: The CA's copy of the settings.
+    """
+
+    def __init__(self, world):
+        self.copy = SharedSettings.first(world.layout, world.layout.master)
+        self._world = world
+
+    async def apply(self, near, flags):
+        """Signs the CA's copy. The operator reaches the hosts that the host ``near`` does."""
+        hosts = self._hosts_beside(near)
+        head = await self._find_head(hosts)
+        content = Content(number=head.number + 1, text=self.copy.as_toml())
+        await self._run(hosts, head, content, flags, is_rollback=False)
+
+    async def roll_back(self, near, flags):
+        hosts = self._hosts_beside(near)
+        head = await self._find_head(hosts)
+        if head.revision is None:
+            return
+        content = head.revision.content if head.revision.is_rollback else head.revision.earlier
+        await self._run(hosts, head, content, flags, is_rollback=True)
+        self.copy = SharedSettings.first(self._world.layout, self._world.layout.master)
+        if content.text is not None:
+            self.copy.read(content.text)
+
+    async def ask_progress(self, hosts):
+        question = Offer(number=MAX_NUMBER).encode()
+        return await self._ask(hosts, lambda handlers: handlers.exchange(None, question), Progress)
+
+    def _hosts_beside(self, near):
+        """Returns the hosts that are not cut off from this one, which comes first."""
+        others = [host for host in self._world.hosts.values() if host is not near]
+        cuts = self._world.network.cuts
+        return [near, *(host for host in others if frozenset({near.name, host.name}) not in cuts)]
+
+    async def _find_head(self, hosts):
+        answers = await self.ask_progress(hosts)
+        number = max((progress.number for progress in answers.values()), default=0)
+        holders = {name: progress for name, progress in answers.items() if progress.number == number}
+        query = HistoryQuery(number=number).encode()
+        asked = [self._world.hosts[name] for name in holders]
+        histories = await self._ask(asked, lambda handlers: handlers.history(query), History)
+        signed = next(filter(None, (history.signed for history in histories.values())), None)
+        return Head(number, signed and unpack_revision(signed), tuple(holders.values()))
+
+    async def _run(self, hosts, head, content, flags, *, is_rollback):
+        world = self._world
+        draft = self._make_draft(head, content, flags, is_rollback=is_rollback)
+        signed_draft = sign_revision(draft, world.authority.sign).encode()
+        previews = await self._ask(hosts, lambda handlers: handlers.preview(signed_draft), Preview)
+        if not previews or is_signed_already(head, content.text, previews):
+            world.trace("  nothing is signed")
+            return
+        try:
+            revision = complete_revision(draft, head.number + 1, previews, [])
+        except ClusterError as refusal:
+            world.trace(f"  {refusal.message_with_reason()}")
+            return
+        await self._hand_over([world.hosts[name] for name in previews], revision)
+
+    def _make_draft(self, head, content, flags, *, is_rollback):
+        window_seconds = WINDOW_SECONDS if "--wait" in flags else 0
+        return ClusterRevision(
+            cluster=ClusterSettings().name,
+            number=DRAFT_NUMBER,
+            nonce=str(self._world.now_seconds),
+            author="operator",
+            at_unix_seconds=self._world.master.clock.unix_seconds(),
+            content=content,
+            earlier=head.proven,
+            is_rollback=is_rollback,
+            known_files=head.known_files,
+            limits=Thresholds(
+                TIMEOUT_SECONDS, window_seconds, 0, 30, 0.01, 1.5, 0.1, timeout_follows_starts=True
+            ),
+            takes_back="--rollback" in flags,
+            drops_own_edits="--force" in flags,
+        )
+
+    async def _hand_over(self, hosts, revision):
+        """Gives the revision to the first host that answers, and leaves the others to that one."""
+        signed = sign_revision(revision, self._world.authority.sign)
+        offer = Offer(number=MAX_NUMBER, signed=(signed,)).encode()
+        self._world.trace(
+            f"  revision {revision.number} is signed; its way back is {revision.earlier.number}"
+        )
+        self._world.judge.revisions.signed(revision, signed.id, hosts)
+        for host in hosts:
+            if await self._ask([host], lambda handlers: handlers.exchange(None, offer), Progress):
+                return
+
+    async def _ask(self, hosts, call, reply):
+        """Returns the answer of each host whose daemon listens, and lives until it has answered."""
+        hosts = [host for host in hosts if host.listens_to_peers]
+        tasks = {
+            host.name: host.daemon_loop.start(call(host.daemon.parts.revisions.handlers)) for host in hosts
+        }
+        while any(task.get_loop().is_alive and not task.done() for task in tasks.values()):
+            await asyncio.sleep(POLL_SECONDS)
+        return {name: reply.decode(task.result()) for name, task in tasks.items() if task.done()}
