@@ -216,12 +216,14 @@ class HostCheck:
         if new.settings.has_pool and node.incompatible_members(new.plan):
             yield "the pool"
         for spec in new.plan.units:
-            if spec.id not in units or spec.setup is None:
+            if spec.id not in units or spec.kind != "engine":
                 continue
-            old = node.plan.unit(spec.id) if node.plan is not None else None
             parts = spanned_nodes(spec, new.settings, node.plugins.drivers.get(spec.plugin or ""))
             if len(parts) > 1:
                 yield f"the parts of {spec.id}"
+            if spec.setup is None:
+                continue  # a further part of an engine, which its head stands for
+            old = node.plan.unit(spec.id) if node.plan is not None else None
             loaded_before = old and old.setup and (old.setup.model, old.setup.weights, old.setup.image)
             has_other_weights = loaded_before != (spec.setup.model, spec.setup.weights, spec.setup.image)
             if spec.setup.role != "both" and has_other_weights:

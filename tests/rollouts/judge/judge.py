@@ -159,6 +159,7 @@ class Judge:
 
     def unit_serves(self, run):
         self.failures.unit_serves(run)
+        self.revisions.unit_serves(run)
         self.turns.end(run.identity)
         self._world.loop.call_later(NOTICE_SECONDS, self._close_wish, run)
 

@@ -136,6 +136,12 @@ class Revisions:
         if not parts.issuperset(others):
             self._world.violate("13", f"the bad {signed} has reached {', '.join(signed.reached)}")
 
+    def unit_serves(self, run):
+        if not self._signed or self._fault_seconds > -math.inf:
+            return
+        if any(partner.values != run.values for partner in run.partners):
+            self._world.violate("13", f"{run} serves with other values than its other parts")
+
     # -- invariant 14
 
     def _check_own_edits(self, host, old_text, text):
@@ -179,6 +185,11 @@ class Revisions:
         if has_failed and not signed.revision.takes_back:
             return await _find_missing_problem(operator, hosts, f"{signed} has failed")
         if signed.is_bad and signed.reached and not has_failed:
+            if any(_own_edits(self._world.hosts[name].settings_file.read_text()) for name in signed.reached):
+                # A verdict is dropped if an operator has applied other settings meanwhile.
+                return (
+                    [] if any([(await operator.status(host)).problems for host in hosts]) else ["no problem"]
+                )
             return [f"the bad {signed} has not failed"]
         work = []
         for host in hosts:
