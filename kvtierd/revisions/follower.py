@@ -7,7 +7,10 @@ import dataclasses
 import functools
 from collections.abc import Awaitable, Callable, Sequence
 
+from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.deadline import LONGEST_WAIT_SECONDS
+from kvtierd.base.sanitize import sanitize
+from kvtierd.base.secrets.redact import redact
 from kvtierd.base.tasks import Job, run_shielded, suppress_and_log, wait_for_event, write_in_thread
 from kvtierd.base.wording import join_names
 from kvtierd.control.v1 import control_pb2 as pb
@@ -15,7 +18,7 @@ from kvtierd.errors import ClusterError, KvtierError, StateError
 from kvtierd.node.state import Node
 from kvtierd.revisions.exchange import AWAITED_SECONDS, RevisionExchange
 from kvtierd.revisions.host_check import CheckedChange, HostCheck
-from kvtierd.revisions.ledger import Ledger
+from kvtierd.revisions.ledger import LATE_FAILURE_SECONDS, Ledger
 from kvtierd.revisions.main_file import digest_of, text_of
 from kvtierd.revisions.model import (
     NOT_ALLOWED,
@@ -32,6 +35,7 @@ from kvtierd.rollout.verdict.checks import RolloutCheck, RolloutVerdict
 from kvtierd.rollout.verdict.judge import ChangeJudge
 from kvtierd.settings.copies import FileCopy
 from kvtierd.settings.restore import replace_file
+from kvtierd.units.views import UnitView
 
 QUICK_RETRY_SECONDS = 3.0  # for an obstacle that is found without planning
 RETRY_SECONDS = 30.0
@@ -112,6 +116,7 @@ class RevisionFollower:
             finally:
                 self._exchange.awaited = ()
                 self.waits_for = ""
+        await self._watch_untried_units(revision)
         await self._await_end_of_rollout()
 
     async def _take(self, revision: ClusterRevision) -> None:
@@ -220,12 +225,51 @@ class RevisionFollower:
             why = judgement.why
             if not ledger.is_withdrawn:
                 self.checks = judgement.checks
-        revision_id = ledger.report.revision_id
-        # Before the report: a peer that heard of DONE first would follow. A withdrawal cancels this job.
-        if verdict is RolloutVerdict.BAD and not self._exchange.settled_peers():
-            failure = RevisionFailure(revision_id=revision_id, node=self._node.name, why=why)
+        # Before the report: a peer that heard of DONE first would follow.
+        if verdict is RolloutVerdict.BAD:
+            await self._fail_revision(why)
+        may_turn_bad = verdict is RolloutVerdict.UNPROVEN and not ledger.is_withdrawn
+        untried = self._find_untried(ledger.report.effect.units) if may_turn_bad else []
+        await ledger.update_report(
+            stage=HostStage.DONE,
+            verdict=verdict,
+            detail=why,
+            effect=effect,
+            untried_units=[view.id for view in untried],
+        )
+
+    async def _fail_revision(self, why: str) -> None:
+        """Fails the revision unless it is settled. A withdrawal cancels the calling job."""
+        ledger = self._ledger
+        if not self._exchange.settled_peers():
+            failure = RevisionFailure(revision_id=ledger.report.revision_id, node=self._node.name, why=why)
             await run_shielded("record a revision's failure", ledger.record_failure(failure))
-        await ledger.update_report(stage=HostStage.DONE, verdict=verdict, detail=why, effect=effect)
+
+    def _find_untried(self, units: Sequence[str]) -> list[UnitView]:
+        """Returns those of the units that do not serve with the planned settings."""
+        views = filter(None, map(self._node.view, units))
+        return [view for view in views if view.stale or not view.ready]
+
+    async def _watch_untried_units(self, revision: ClusterRevision) -> None:
+        """Turns an unproven verdict into a bad one if a unit gets the change later and does not start with it.
+
+        A halted restart, as after the first host has died in its try, goes on only after the verdict.
+        """
+        ledger = self._ledger
+        deadline_seconds = boottime_seconds() + LATE_FAILURE_SECONDS
+        while ledger.report.untried_units and ledger.entry.failure is None:
+            await asyncio.sleep(QUICK_RETRY_SECONDS)
+            if not self._node.settings_copies:
+                continue  # a new daemon has yet to plan
+            untried = self._find_untried(ledger.report.untried_units)
+            failed = next((view for view in untried if view.start_error), None)
+            is_over = boottime_seconds() > deadline_seconds or not self.runs(self.wanted_text(revision))
+            if is_over or not untried:
+                await ledger.update_report(untried_units=())
+            elif failed is not None:
+                why = f"units: {failed.id} does not start: {sanitize(redact(failed.start_error))}"
+                await self._fail_revision(why)
+                await ledger.update_report(verdict=RolloutVerdict.BAD, detail=why, untried_units=())
 
     async def _write_and_apply(
         self, revision: ClusterRevision, change: CheckedChange, retired_names: Sequence[str]
@@ -284,7 +328,9 @@ class RevisionFollower:
             done = [name for name, report in reports.items() if report.stage is HostStage.DONE]
             # A host that is cut off alone must not become deaf to a withdrawal.
             has_majority = 2 * len(done) > len(exchange.names)
-            if has_majority and has_ended(exchange.names, reports, exchange.absent()):
+            absent = exchange.absent()
+            may_turn_bad = any(report.untried_units for name, report in reports.items() if name not in absent)
+            if has_majority and not may_turn_bad and has_ended(exchange.names, reports, absent):
                 await self._ledger.update_report(is_settled=True)
                 return
             await wait_for_event(exchange.heard, RETRY_SECONDS)

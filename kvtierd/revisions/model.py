@@ -162,6 +162,7 @@ class HostReport(JsonMessage):
         is_way_back: It is about the way back from the withdrawn revision.
         has_tried: The host was among the first, so it has compared its traffic.
         detail: What the host waits for, or the reason for its verdict.
+        untried_units: Those that had not served with the change at an unproven verdict, which may still turn bad.
         is_settled: The host has seen all hosts that answer finish.
     """
 
@@ -173,6 +174,7 @@ class HostReport(JsonMessage):
     has_tried: bool = False
     verdict: RolloutVerdict | None = None
     detail: Line = ""
+    untried_units: Names = ()
     is_settled: bool = False
 
     @property
