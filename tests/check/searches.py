@@ -73,8 +73,13 @@ SEARCHES = (
     ),
     Search(
         "rollout-seeds",
-        5,
+        3,
         ("python -m tests.rollouts --processes 2 --seed {seed} --minutes {minutes}",),
+    ),
+    Search(
+        "revision-seeds",
+        2,
+        ("python -m tests.rollouts --revisions --processes 2 --seed {seed} --minutes {minutes}",),
     ),
 )
 SEARCH_NAMES = tuple(search.name for search in SEARCHES)

@@ -88,9 +88,11 @@ def are_mutants_noticed(words, processes):
             with mutant.applied():
                 yield Script.parse(file.read_text(), mutant.rule)
 
+    invariants = {mutant.rule: mutant.invariant for mutant in MUTANTS}
     all_noticed = True
     for outcome in run_scripts(yield_scripts_with_mutant_applied(), processes):
         is_noticed = bool(outcome.violations) and INTERNAL_ERROR not in outcome.violations
+        is_noticed &= invariants[outcome.script.name] in {"", *outcome.violations}
         all_noticed &= is_noticed
         print(
             f"{'noticed' if is_noticed else 'MISSED '}  {outcome.script.name}: {', '.join(outcome.violations)}",

@@ -12,6 +12,9 @@ from kvtierd.engines.multi_host import MultiHostEngines
 from kvtierd.engines.part_runs import Pairing
 from kvtierd.node.applying.candidate import CandidatePlanner
 from kvtierd.policy import limits
+from kvtierd.revisions.follower import RevisionFollower
+from kvtierd.revisions.host_check import HostCheck
+from kvtierd.revisions.ledger import Ledger
 from kvtierd.rollout import (
     attempts,
     decision,
@@ -39,13 +42,18 @@ from kvtierd.units.supervisor import Supervisor
 
 
 class Mutant(NamedTuple):
-    """A rule, the transcript that holds it, and the edit of a function that takes it out."""
+    """A rule, the transcript that holds it, and the edit of a function that takes it out.
+
+    Attributes:
+        invariant: The one that must notice; "" for any.
+    """
 
     rule: str
     transcript: str
     function: Callable
     old: str
     new: str
+    invariant: str = ""
 
     def mutated_code(self):
         source = textwrap.dedent(inspect.getsource(self.function))
@@ -249,4 +257,28 @@ MUTANTS = (
            revision.may_be_in_contents, "not CONTENT_KEYS.isdisjoint(values)", "False"),
     Mutant("a follower's weights are not read for other failures", "follower_is_idle_after_a_rollback",
            revision.may_be_in_contents, "not CONTENT_KEYS.isdisjoint(values)", "True"),
+    # -- revisions of the cluster's settings
+    Mutant("revisions: a host that was off catches up", "revision_that_was_withdrawn_is_skipped",
+           Ledger.offer, "other.number <= self.revision.number", "False", "11"),
+    Mutant("revisions: the way back is also for a host that was off", "revision_that_was_withdrawn_is_skipped",
+           RevisionFollower._check, "(has_nothing_to_undo and self.runs(text))", "has_nothing_to_undo", "11"),
+    Mutant("revisions: the file is applied", "revision_is_tried_by_all_parts_together",
+           RevisionFollower._write_and_apply, "await self._apply(retired_names)", "pb.ReloadReply()", "11"),
+    Mutant("revisions: an unproven verdict can turn bad", "revision_that_fails_after_a_halt_is_withdrawn",
+           RevisionFollower._watch_untried_units, "elif failed is not None:", "elif False:", "11"),
+    Mutant("revisions: untried units keep one from settling", "revision_that_fails_after_a_halt_is_withdrawn",
+           RevisionFollower._await_end_of_rollout, "not may_turn_bad and ", "", "11"),
+    Mutant("revisions: a host that was off skips a withdrawn one", "revision_that_was_withdrawn_is_skipped",
+           RevisionFollower._check, "text = self.wanted_text(revision)",
+           "text = self.wanted_text(revision) if ledger.entry.replaced_text else revision.content.text", "12"),
+    Mutant("revisions: the other hosts wait for the first", "revision_reaches_one_host_and_spares_own_edits",
+           RevisionFollower._await_turn, "(is_first or not awaited)", "True", "13"),
+    Mutant("revisions: the parts of an engine go together", "revision_is_tried_by_all_parts_together",
+           HostCheck._find_ties, 'spec.kind != "engine"', "spec.setup is None", "13"),
+    Mutant("revisions: own edits block a host", "revision_reaches_one_host_and_spares_own_edits",
+           RevisionFollower._check, "if not is_forced and", "if False and", "14"),
+    Mutant("revisions: the files are read again after the wait", "revision_reaches_one_host_and_spares_own_edits",
+           RevisionFollower._write_and_apply, "await self._host.read_files() != change.files or ", "", "14"),
+    Mutant("revisions: --force keeps a copy of own edits", "revision_reaches_one_host_and_spares_own_edits",
+           RevisionFollower._write_and_apply, "keeps_backup=is_own or not before", "keeps_backup=False", "14"),
 )  # fmt: skip
