@@ -37,7 +37,7 @@ class Layout:
         features = frozenset(word for word in words if "=" not in word)
         if not hosts or not features <= FEATURES:
             raise ValueError(f"a layout has HOST=ENGINE,... and any of {', '.join(sorted(FEATURES))}")
-        return cls({host: tuple(engines.split(",")) for host, engines in hosts}, features)
+        return cls({host: tuple(filter(None, engines.split(","))) for host, engines in hosts}, features)
 
     def __str__(self):
         hosts = [f"{host}={','.join(engines)}" for host, engines in self.engines_by_host.items()]

@@ -266,7 +266,7 @@ MUTANTS = (
            RevisionFollower._write_and_apply, "await self._apply(retired_names)", "pb.ReloadReply()", "11"),
     Mutant("revisions: an unproven verdict can turn bad", "revision_that_fails_after_a_halt_is_withdrawn",
            RevisionFollower._watch_untried_units, "elif failed is not None:", "elif False:", "11"),
-    Mutant("revisions: untried units keep one from settling", "revision_that_fails_after_a_halt_is_withdrawn",
+    Mutant("revisions: untried units keep one from settling", "revision_does_not_settle_behind_a_halt",
            RevisionFollower._await_end_of_rollout, "not may_turn_bad and ", "", "11"),
     Mutant("revisions: a host that was off skips a withdrawn one", "revision_that_was_withdrawn_is_skipped",
            RevisionFollower._check, "text = self.wanted_text(revision)",

@@ -13,7 +13,7 @@ REVISIONS_PER_SCRIPT = 3
 _CHANGES = {"good": 4, "bad": 4, "same": 0.7, "engine": 2, "rollback": 2}
 _FAULTS = {
     "power-off": 3, "kill-daemon": 2, "kill-after-writes": 3, "restart-daemon": 1, "partition": 3, "crash": 1,
-    "own-edit": 2,
+    "own-edit": 2, "fill-memory": 1,
 }  # fmt: skip
 
 
@@ -22,7 +22,8 @@ def draw_revision_script(seed):
     rng = random.Random(f"revisions {seed}")
     layout = _draw_layout(rng)
     drawer = _RevisionDrawer(rng, layout)
-    steps = drawer.switch_one_off()
+    steps = ["slow-network 0.5"] if rng.random() < 0.15 else []
+    steps += drawer.switch_one_off()
     for number in range(1, REVISIONS_PER_SCRIPT + 1):
         steps += drawer.draw_round(number)
     steps += [SETTLE, *drawer.switch_on(), drawer.last_revision()]
@@ -32,6 +33,8 @@ def draw_revision_script(seed):
 def _draw_layout(rng):
     hosts = "abc"[: rng.choice((2, 3, 3))]
     engines = {host: rng.choice((("m1",), ("m1",), ("m1", "m2"), ("m1", "n3"), ("n3",))) for host in hosts}
+    if rng.random() < 0.15:
+        engines[rng.choice(hosts)] = ()
     if rng.random() < 0.2:
         engines |= dict.fromkeys(rng.sample(hosts, 2), ("w1",))
     chances = {"group": 0.3, "gateway": 0.3, "retries": 0.2}
@@ -120,6 +123,8 @@ class _RevisionDrawer:
             case "partition":
                 others = "others" if host == "first" else self._hosts.replace(host, "")
                 return f"partition {host} {others} {pick((5, 20, 60))}"
+            case "fill-memory":
+                return f"fill-memory {host} {pick((15, 35))}"
             case "crash":
                 return f"crash {host} {pick(('m1', 'm1', 'n3', 'w1', 'pool'))}"
         return f"{pick(('apply', 'apply', 'edit'))} {host} Y=own{number}{host[0]}"

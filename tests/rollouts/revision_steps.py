@@ -10,7 +10,7 @@ from tests.rollouts.steps import Steps
 FIRST = "first"
 FIRST_HOST_SECONDS = 40.0
 # After these steps a bad revision may reach a second host. The judge itself sees a daemon end or start.
-_FAULTS = frozenset({"apply", "edit", "crash", "partition", "slow-network"})
+_FAULTS = frozenset({"apply", "edit", "crash", "partition"})
 
 
 class RevisionSteps(Steps):
@@ -60,6 +60,10 @@ class RevisionSteps(Steps):
 
     async def rollback_cluster(self, name, *flags):
         await self.signer.roll_back(self._world.hosts[name], flags)
+
+    def fill_memory(self, hosts, seconds):
+        super().fill_memory(hosts, seconds)
+        self._judge.revisions.note_fault(float(seconds))
 
     def power_off(self, hosts, seconds=None):
         """Switches hosts off for so long, or until ``power-on``."""

@@ -73,16 +73,16 @@ class Revisions:
 
     # -- what happens
 
-    def note_fault(self):
+    def note_fault(self, seconds=0.0):
         """Faults before the script are the daemons' first starts."""
         if self._world.judge.least_serving:
-            self._fault_seconds = max(self._fault_seconds, self._world.now_seconds)
+            self._fault_seconds = max(self._fault_seconds, self._world.now_seconds + seconds)
 
     def note_cut(self, first, second, seconds):
         until_seconds = self._world.now_seconds + seconds
         pair = frozenset({first, second})
         self._cut_until_seconds[pair] = max(self._cut_until_seconds[pair], until_seconds)
-        self._fault_seconds = max(self._fault_seconds, until_seconds)
+        self.note_fault(seconds)
 
     def signed(self, revision, signed_id, asked_hosts):
         if revision.number == 1:
