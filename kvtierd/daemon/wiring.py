@@ -158,7 +158,7 @@ class Wiring:
         self.curve = CurveFeed(node, pool)
 
         identities = IdentityStore(node.state_dir, node.events.report_damaged_file)
-        self.attempts = AttemptTracker(node, identities, self._is_suspect)
+        self.attempts = AttemptTracker(node, identities, self._is_suspect, self._is_taking_revision)
         self.changes = PendingChanges(node, self.attempts, identities)
         self.renames = EngineRenames(node, self.attempts)
         self.moves = EngineMoves(node, self.attempts)
@@ -452,6 +452,9 @@ class Wiring:
         if self.controller is None:
             return "the settings have not been planned yet"
         return self.controller.why_over_budget(restart)
+
+    def _is_taking_revision(self, node: str) -> bool:
+        return self.revisions.is_in_progress_on(node)
 
     def _is_suspect(self, node: str, unit: str) -> bool:
         """Returns whether the engine on that node may hold wrong blocks."""

@@ -83,6 +83,11 @@ class RevisionService:
             self._exchanging.start(self._exchange.run)
             self._follower.follow_goal()
 
+    def is_in_progress_on(self, node: str) -> bool:
+        """Returns whether the node's last report shows it in the middle of the newest revision."""
+        report = self._exchange.reports().get(node) if self._revision is not None else None
+        return report is not None and not report.has_ended
+
     def cancel(self) -> None:
         self._is_closed = True
         self._exchanging.cancel()

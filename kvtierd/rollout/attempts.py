@@ -51,14 +51,20 @@ class AttemptTracker:
 
     Args:
         is_suspect: Returns whether an engine, given by node and unit, may hold wrong blocks.
+        is_taking_revision: Returns whether a node was last heard of in the middle of the cluster's revision.
 
     Attributes:
         stopped_units: The units that an operator has stopped since their last start.
     """
 
     def __init__(
-        self, node: Node, identities: IdentityStore, is_suspect: Callable[[str, str], bool] = lambda *_: False
+        self,
+        node: Node,
+        identities: IdentityStore,
+        is_suspect: Callable[[str, str], bool] = lambda *_: False,
+        is_taking_revision: Callable[[str], bool] = lambda _: False,
     ) -> None:
+        self._is_taking_revision = is_taking_revision
         self._node = node
         self._identities = identities
         self._is_suspect = is_suspect
@@ -350,15 +356,18 @@ class AttemptTracker:
         """Yields the attempts of all nodes.
 
         A silent node has lost the turn. Only its changes still count, and a change that it was trying counts as failed.
+        A revision survives the loss of one such node, since it has the next host try the change alone.
         """
         yield from self.record.own_attempts
+        lost = [name for name in silent if any(map(_tries_change, self.record.peers.get(name, ())))]
+        is_loss_excused = len(lost) == 1 and self._is_taking_revision(lost[0])
         for name, reported in self.record.peers.items():
             for attempt in reported:
                 if name not in silent:
                     yield attempt
                 elif attempt.change and attempt.stage in FAILED_STAGES:
                     yield dataclasses.replace(attempt, absence=Absence.GONE)
-                elif attempt.change and attempt.stage == Stage.TRYING:
+                elif _tries_change(attempt) and not is_loss_excused:
                     # The change may be what has taken the host down.
                     cause = f"kvtierd on {name} has stopped answering during the restart"
                     yield dataclasses.replace(attempt, stage=Stage.FAILED, cause=cause, absence=Absence.GONE)
@@ -536,6 +545,10 @@ class AttemptTracker:
         record.record_ready(
             revision, instance, self.make_attempt(unit, Stage.TRYING, change) if change else None
         )
+
+
+def _tries_change(attempt: Attempt) -> bool:
+    return bool(attempt.change) and attempt.stage == Stage.TRYING
 
 
 def _why_attempt_failed(view: UnitView, *, has_started: bool) -> str:
