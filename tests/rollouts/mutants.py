@@ -15,6 +15,7 @@ from kvtierd.policy import limits
 from kvtierd.revisions.follower import RevisionFollower
 from kvtierd.revisions.host_check import HostCheck
 from kvtierd.revisions.ledger import Ledger
+from kvtierd.revisions.proposal import Head
 from kvtierd.rollout import (
     attempts,
     decision,
@@ -262,6 +263,8 @@ MUTANTS = (
            Ledger.offer, "other.number <= self.revision.number", "False", "11"),
     Mutant("revisions: the way back is also for a host that was off", "revision_that_was_withdrawn_is_skipped",
            RevisionFollower._check, "(has_nothing_to_undo and self.runs(text))", "has_nothing_to_undo", "11"),
+    Mutant("revisions: the way back is the last that has passed", "revision_that_was_withdrawn_is_skipped",
+           Head.proven.fget, "if has_passed else", "if False else", "11"),
     Mutant("revisions: the file is applied", "revision_is_tried_by_all_parts_together",
            RevisionFollower._write_and_apply, "await self._apply(retired_names)", "pb.ReloadReply()", "11"),
     Mutant("revisions: an unproven verdict can turn bad", "revision_that_fails_after_a_halt_is_withdrawn",

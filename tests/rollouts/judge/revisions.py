@@ -13,9 +13,7 @@ from tests.rollouts.judge.progress import members_of, missing_values
 from tests.rollouts.layout import values_in
 from tests.rollouts.world.runs import is_bad
 
-NEWS_SECONDS = (
-    12.0  # until a host that hears a peer has its news: a lost call, the pause after it, and an apply
-)
+NEWS_SECONDS = 12.0  # until a host that hears a peer has its news: a lost call, and the pause after it
 CALM_SECONDS = 30.0  # after a fault, until it has no effect on the order of the hosts
 
 
@@ -26,7 +24,8 @@ class Signed:
     Attributes:
         own_edits: Those that the hosts' files had at that time.
         reached: By host whose file has got it, the text that this had before.
-        withdrawn_seconds: By daemon's loop, when that said that the revision is withdrawn.
+        withdrawn_seconds: By a daemon's loop, when that daemon said that the revision is withdrawn.
+        has_passed: All hosts that were on have been seen to end on it.
     """
 
     revision: ClusterRevision
@@ -35,6 +34,8 @@ class Signed:
     own_edits: set[str]
     reached: dict[str, str] = dataclasses.field(default_factory=dict)
     withdrawn_seconds: dict[object, float] = dataclasses.field(default_factory=dict)
+    has_failed: bool = False
+    has_passed: bool = False
 
     def __str__(self):
         return f"revision {self.revision.number}"
@@ -58,7 +59,7 @@ class Revisions:
         self._signed = []
         self._first_texts = {}  # by host: its file before a daemon first replaced it
         self._common_texts = []  # what the first revision may take for the cluster's file
-        self._fault_seconds = -math.inf
+        self._fault_seconds = -math.inf  # when the last fault ends
         self._cut_until_seconds = collections.defaultdict(lambda: -math.inf)  # by pair of hosts
 
     @property
@@ -71,17 +72,20 @@ class Revisions:
         names = self.last.reached if self._signed else ()
         return next((self._world.hosts[name] for name in names), None)
 
+    @property
+    def _has_had_fault(self):
+        return self._fault_seconds > -math.inf
+
     # -- what happens
 
     def note_fault(self, seconds=0.0):
-        """Faults before the script are the daemons' first starts."""
-        if self._world.judge.least_serving:
+        has_script_begun = bool(self._world.judge.least_serving)
+        if has_script_begun:
             self._fault_seconds = max(self._fault_seconds, self._world.now_seconds + seconds)
 
     def note_cut(self, first, second, seconds):
-        until_seconds = self._world.now_seconds + seconds
         pair = frozenset({first, second})
-        self._cut_until_seconds[pair] = max(self._cut_until_seconds[pair], until_seconds)
+        self._cut_until_seconds[pair] = max(self._cut_until_seconds[pair], self._world.now_seconds + seconds)
         self.note_fault(seconds)
 
     def signed(self, revision, signed_id, asked_hosts):
@@ -90,13 +94,22 @@ class Revisions:
             self._common_texts += [text for text, count in texts.items() if 2 * count > len(asked_hosts)]
         files = [host.settings_file.read_text() for host in self._world.hosts.values()]
         own_edits = {value for text in files for value in _own_edits(text)}
-        self._signed.append(Signed(revision, signed_id, self._world.now_seconds, own_edits))
+        signed = Signed(revision, signed_id, self._world.now_seconds, own_edits)
+        self._check_way_back(signed)
+        self._signed.append(signed)
 
     def failure_logged(self, host, message):
-        if match := re.match(r"revision (\d+) is withdrawn", message):
-            namesakes = [each for each in self._signed if each.revision.number == int(match[1])]
-            if len(namesakes) == 1:
-                namesakes[0].withdrawn_seconds[host.daemon_loop] = self._world.now_seconds
+        number = int(re.match(r"revision (\d+)", message)[1])
+        namesakes = [each for each in self._signed if each.revision.number == number]
+        for signed in namesakes:
+            signed.has_failed = True
+        if len(namesakes) > 1:
+            return  # the event does not say which of them it means
+        (signed,) = namesakes
+        if signed.revision.takes_back:
+            signed.withdrawn_seconds[host.daemon_loop] = self._world.now_seconds
+        if not signed.is_bad and not self._has_had_fault:
+            self._world.violate("11", f"the good {signed} has failed without any fault")
 
     def file_replaced(self, host, old_text, text):
         self._first_texts.setdefault(host.name, old_text)
@@ -104,67 +117,30 @@ class Revisions:
         signed = next((each for each in reversed(self._signed) if each.brings(text)), None)
         if signed is None or _is_same(old_text, text):
             return
-        if any(each.returns_to(text) for each in self._signed[self._signed.index(signed) :]):
+        if any(each.returns_to(text) and each.has_failed for each in self._since(signed)):
             return  # it may be a way back
         signed.reached.setdefault(host.name, old_text)
         self._check_not_withdrawn(host, signed)
         self._check_reach(signed)
 
-    # -- invariant 12
-
-    def _check_not_withdrawn(self, host, signed):
-        if sum(each.brings(signed.revision.content.text) for each in self._signed) > 1:
-            return  # the file does not show which of them it has got
-        for daemon, withdrawn_seconds in signed.withdrawn_seconds.items():
-            cut_until_seconds = self._cut_until_seconds[frozenset({host.name, daemon.host.name})]
-            news_seconds = max(withdrawn_seconds, cut_until_seconds)
-            if daemon.is_alive and self._world.now_seconds - news_seconds > NEWS_SECONDS:
-                self._world.violate(
-                    "12", f"{host.name} has got {signed}, which {daemon.host.name} knew as withdrawn"
-                )
-
-    # -- invariant 13
-
-    def _check_reach(self, signed):
-        is_calm = self._fault_seconds < signed.signed_seconds - CALM_SECONDS
-        is_calm &= all(host.has_daemon for host in members_of(self._world))
-        if not signed.is_bad or not is_calm or signed is not self.last:
-            return
-        first, *others = signed.reached
-        layout = self._world.layout
-        parts = {name for engine in layout.engines_by_host[first] for name in layout.hosts_of(first, engine)}
-        if not parts.issuperset(others):
-            self._world.violate("13", f"the bad {signed} has reached {', '.join(signed.reached)}")
-
-    def unit_serves(self, run):
-        if not self._signed or self._fault_seconds > -math.inf:
-            return
-        if any(partner.values != run.values for partner in run.partners):
-            self._world.violate("13", f"{run} serves with other values than its other parts")
-
-    # -- invariant 14
-
-    def _check_own_edits(self, host, old_text, text):
-        dropped = _own_edits(old_text) - _own_edits(text)
-        if not dropped or self._is_common(old_text):
-            return
-        edits = ", ".join(sorted(dropped))
-        is_forced = any(
-            each.revision.drops_own_edits and self._may_bring(each, text) for each in self._signed
-        )
-        backups = host.directory.glob(f"{host.settings_file.name}.replaced-*")
-        if not is_forced:
-            self._world.violate("14", f"{host.name} has lost its edit {edits} without --force")
-        elif not any(backup.read_text() == old_text for backup in backups):
-            self._world.violate("14", f"{host.name} has no copy of the file with its edit {edits}")
-
-    def _may_bring(self, signed, text):
-        return signed.revision.content.text is None or signed.brings(text)
-
-    def _is_common(self, text):
-        return any(_is_same(common, text) for common in self._common_texts)
+    def _since(self, signed):
+        """Returns this revision and those that were signed after it."""
+        return self._signed[self._signed.index(signed) :]
 
     # -- invariant 11
+
+    def _check_way_back(self, signed):
+        """The end is measured against the signed way back, so that must be the highest revision that has passed."""
+        earlier = signed.revision.earlier
+        if _is_bad_text(earlier.text) and not self._has_had_fault:
+            self._world.violate("11", f"the way back from {signed} has a bad value")
+        passed = [each for each in self._signed if each.has_passed and not each.has_failed]
+        if not passed or any(each.revision.number >= signed.revision.number for each in self._signed):
+            return  # the operator may have reached only hosts that are behind
+        if not any(each.revision.content == earlier for each in self._since(passed[-1])):
+            self._world.violate(
+                "11", f"the way back from {signed} is older than {passed[-1]}, which has passed"
+            )
 
     async def find_work(self, signer, operator):
         """Returns a sentence for each way in which the hosts that are on have not reached their end."""
@@ -184,30 +160,40 @@ class Revisions:
         has_failed = any(progress.failure for progress in answers.values())
         if has_failed and not signed.revision.takes_back:
             return await _find_missing_problem(operator, hosts, f"{signed} has failed")
-        if signed.is_bad and signed.reached and not has_failed:
-            if any(_own_edits(self._world.hosts[name].settings_file.read_text()) for name in signed.reached):
-                # A verdict is dropped if an operator has applied other settings meanwhile.
-                return (
-                    [] if any([(await operator.status(host)).problems for host in hosts]) else ["no problem"]
-                )
-            return [f"the bad {signed} has not failed"]
+        if signed.is_bad and not has_failed and self._has_been_started(signed):
+            return await self._find_missing_failure(operator, signed)
         work = []
         for host in hosts:
             work += await self._find_wrong_file(operator, host, signed, is_withdrawn=has_failed)
-        return work or self._find_missing_values()
+        work = work or await self._find_wrong_units(operator, signed, is_withdrawn=has_failed)
+        is_over = all(progress.report.has_ended for progress in answers.values())
+        signed.has_passed |= is_over and bool(signed.reached) and not work
+        return work
+
+    def _has_been_started(self, signed):
+        bad_values = set(filter(is_bad, values_in(signed.revision.content.text).values()))
+        runs = [run for host in members_of(self._world) for run in host.backend.last_runs.values()]
+        return any(not bad_values.isdisjoint(run.values.values()) for run in runs)
+
+    async def _find_missing_failure(self, operator, signed):
+        """A host drops its verdict if an operator has applied other settings there meanwhile."""
+        files = [self._world.hosts[name].settings_file.read_text() for name in signed.reached]
+        if any(map(_own_edits, files)) and await self._has_problem(operator):
+            return []
+        return [f"the bad {signed} has not failed"]
+
+    async def _has_problem(self, operator):
+        return any([(await operator.status(host)).problems for host in members_of(self._world)])
 
     async def _find_wrong_file(self, operator, host, signed, *, is_withdrawn):
         text = host.settings_file.read_text()
-        wanted = self._wanted_text(host, signed, is_withdrawn=is_withdrawn)
-        if _is_same(wanted, text):
+        if _is_same(self._wanted_text(host, signed, is_withdrawn=is_withdrawn), text):
             return []
-        what = f"the way back from {signed}" if is_withdrawn else str(signed)
-        must_drop = (
-            signed.revision.drops_own_edits and not is_withdrawn and _own_edits(text) <= signed.own_edits
-        )
+        is_forced = signed.revision.drops_own_edits and not is_withdrawn
+        must_drop = is_forced and _own_edits(text) <= signed.own_edits
         if must_drop or not self._may_keep(host, text):
-            return [f"the file of {host.name} lacks {what}"]
-        if _own_edits(text) and not any(_own_edits_of(run) for run in host.backend.running()):
+            return [f"the file of {host.name} lacks {'the way back from ' if is_withdrawn else ''}{signed}"]
+        if _own_edits(text) and not any(_own_values(run.values) for run in host.backend.running()):
             return []  # nobody has applied the edit
         return await _find_missing_problem(operator, [host], "this host does not run")
 
@@ -223,9 +209,64 @@ class Revisions:
         is_untouched = host.name not in self._first_texts
         return bool(_own_edits(text)) or (is_untouched and not self._is_common(text))
 
+    async def _find_wrong_units(self, operator, signed, *, is_withdrawn):
+        """A problem is enough on a way back that is bad itself, since no host that was on could try it."""
+        work = self._find_missing_values()
+        is_way_back_bad = is_withdrawn and _is_bad_text(signed.revision.earlier.text)
+        if work and is_way_back_bad and await self._has_problem(operator):
+            return []
+        return work
+
     def _find_missing_values(self):
         """An edit of a host's own need not be applied."""
         return [work for work in missing_values(self._world) if "=own" not in work]
+
+    # -- invariant 12
+
+    def _check_not_withdrawn(self, host, signed):
+        if sum(each.brings(signed.revision.content.text) for each in self._signed) > 1:
+            return  # the file does not show which of them it has got
+        for daemon, withdrawn_seconds in signed.withdrawn_seconds.items():
+            peer = daemon.host.name
+            news_seconds = max(withdrawn_seconds, self._cut_until_seconds[frozenset({host.name, peer})])
+            if daemon.is_alive and self._world.now_seconds - news_seconds > NEWS_SECONDS:
+                self._world.violate("12", f"{host.name} has got {signed}, which {peer} knew as withdrawn")
+
+    # -- invariant 13
+
+    def _check_reach(self, signed):
+        is_calm = self._fault_seconds < signed.signed_seconds - CALM_SECONDS
+        is_calm &= all(host.has_daemon for host in members_of(self._world))
+        if not signed.is_bad or not is_calm or signed is not self.last:
+            return
+        first, *others = signed.reached
+        layout = self._world.layout
+        parts = {name for engine in layout.engines_by_host[first] for name in layout.hosts_of(first, engine)}
+        if not parts.issuperset(others):
+            self._world.violate("13", f"the bad {signed} has reached {', '.join(signed.reached)}")
+
+    def unit_serves(self, run):
+        if not self._signed or self._has_had_fault:
+            return
+        if any(partner.values != run.values for partner in run.partners):
+            self._world.violate("13", f"{run} serves with other values than its other parts")
+
+    # -- invariant 14
+
+    def _check_own_edits(self, host, old_text, text):
+        dropped = _own_edits(old_text) - _own_edits(text)
+        if not dropped or self._is_common(old_text):
+            return
+        edits = ", ".join(sorted(dropped))
+        forced = [each for each in self._signed if each.revision.drops_own_edits]
+        backups = host.directory.glob(f"{host.settings_file.name}.replaced-*")
+        if not any(each.brings(text) or each.revision.content.text is None for each in forced):
+            self._world.violate("14", f"{host.name} has lost its edit {edits} without --force")
+        elif not any(backup.read_text() == old_text for backup in backups):
+            self._world.violate("14", f"{host.name} has no copy of the file with its edit {edits}")
+
+    def _is_common(self, text):
+        return any(_is_same(common, text) for common in self._common_texts)
 
 
 async def _find_missing_problem(operator, hosts, words):
@@ -246,8 +287,8 @@ def _is_bad_text(text):
 
 
 def _own_edits(text):
-    return {value for value in values_in(text).values() if value.startswith("own")}
+    return _own_values(values_in(text))
 
 
-def _own_edits_of(run):
-    return {value for value in run.values.values() if value.startswith("own")}
+def _own_values(values):
+    return {value for value in values.values() if value.startswith("own")}
