@@ -28,6 +28,7 @@ def filled(kind: Any, texts: Mapping[str, str]) -> Any:
                 getattr(message, field.name).CopyFrom(value)
         else:
             value = texts.get(field.name, "x") if field.type == field.TYPE_STRING else 1
+            value = b"x" if field.type == field.TYPE_BYTES else value
             if field.is_repeated:
                 getattr(message, field.name).append(value)
             else:

@@ -13,8 +13,9 @@ ROOT = Path(__file__).parents[3]
 COMMAND = re.compile(r"kvtierctl ([a-z][a-z0-9-]*)(?: ([a-z][a-z-]*))?((?: --[a-z][a-z-]*(?: [A-Z]+\b)?)*)")
 # Words that follow the program's name in a sentence.
 PROSE = {
-    "and", "asks", "can", "cannot", "does", "exits", "from", "has", "imports", "instead", "is", "lacks", "makes",
-    "needs", "or", "plans", "prints", "reads", "shows", "take", "uses", "validates", "warns", "would",
+    "and", "asks", "calls", "can", "cannot", "does", "exits", "from", "has", "imports", "instead", "is", "lacks",
+    "makes", "needs", "only", "or", "plans", "prints", "reads", "shows", "take", "tell", "uses", "validates", "warns",
+    "whose", "would",
 }  # fmt: skip
 
 

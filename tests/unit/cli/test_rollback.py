@@ -15,7 +15,7 @@ from structlog.testing import capture_logs
 from kvtierd import __version__
 from kvtierd.base.files import DirectoryLock
 from kvtierd.cli import main
-from kvtierd.cli.rollback import leftovers, steps
+from kvtierd.cli.rollback import leftovers
 from kvtierd.cli.rollback.steps import Rollback
 from kvtierd.control.client import ControlClient
 from kvtierd.control.handlers import handlers_of
@@ -38,7 +38,7 @@ from kvtierd.rollout.revision import Contents, Revision
 from kvtierd.rollout.settings_recorder import SettingsRecorder
 from kvtierd.rollout.verdict.checks import ChangeJudgement, RolloutVerdict
 from kvtierd.rollout.verdict.judge import ChangeJudge
-from kvtierd.settings import Settings
+from kvtierd.settings import Settings, restore
 from kvtierd.settings.copies import FileCopy
 from tests.support.mentions import Mentions
 from tests.support.mocks import mock_of
@@ -640,7 +640,7 @@ async def test_a_rollback_that_fails_says_that_the_bad_settings_stay_in_force(la
         owner, name, failing = {
             "save the history": (lab.keeper, "_save", mock.AsyncMock),
             "plan": (lab.applier, "preview", mock.AsyncMock),
-            "restore the files": (steps, "_stage_replacement", mock.Mock),
+            "restore the files": (restore, "_stage_replacement", mock.Mock),
             "apply": (lab.applier, "reload", mock.AsyncMock),
         }[step]
         monkeypatch.setattr(owner, name, failing(side_effect=full))

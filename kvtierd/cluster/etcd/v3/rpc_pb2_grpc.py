@@ -5,7 +5,7 @@ import warnings
 
 from kvtierd.cluster.etcd.v3 import rpc_pb2 as etcd_dot_rpc__pb2
 
-GRPC_GENERATED_VERSION = '1.85.1'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
