@@ -8,7 +8,7 @@ import math
 import re
 import tomllib
 
-from kvtierd.revisions.model import ClusterRevision
+from kvtierd.revisions.model import ClusterRevision, HostStage
 from tests.rollouts.judge.progress import members_of, missing_values
 from tests.rollouts.layout import values_in
 from tests.rollouts.world.runs import is_bad
@@ -166,7 +166,7 @@ class Revisions:
         for host in hosts:
             work += await self._find_wrong_file(operator, host, signed, is_withdrawn=has_failed)
         work = work or await self._find_wrong_units(operator, signed, is_withdrawn=has_failed)
-        is_over = all(progress.report.has_ended for progress in answers.values())
+        is_over = all(progress.report.stage is HostStage.DONE for progress in answers.values())
         signed.has_passed |= is_over and bool(signed.reached) and not work
         return work
 
@@ -210,10 +210,12 @@ class Revisions:
         return bool(_own_edits(text)) or (is_untouched and not self._is_common(text))
 
     async def _find_wrong_units(self, operator, signed, *, is_withdrawn):
-        """A problem is enough on a way back that is bad itself, since no host that was on could try it."""
+        """A problem is enough for a start that has lacked memory, and for a way back that no host could try."""
         work = self._find_missing_values()
         is_way_back_bad = is_withdrawn and _is_bad_text(signed.revision.earlier.text)
-        if work and is_way_back_bad and await self._has_problem(operator):
+        runs = [run for host in members_of(self._world) for run in host.backend.last_runs.values()]
+        has_lacked_memory = any(run.ended_by == "exit" and not run.has_bad_value for run in runs)
+        if work and (is_way_back_bad or has_lacked_memory) and await self._has_problem(operator):
             return []
         return work
 
