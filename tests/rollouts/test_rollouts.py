@@ -10,12 +10,14 @@ import pytest
 
 import kvtierd
 from tests.rollouts.mutants import MUTANTS
+from tests.rollouts.revision_scripts import draw_revision_script
 from tests.rollouts.runner import run_script
 from tests.rollouts.scripts import Script, draw_script
 
 DIRECTORY = Path(__file__).parent
 TRANSCRIPTS = sorted(DIRECTORY.glob("transcripts/*.txt"))
 SEEDS = (*range(10, 22), 990907854)  # the last corrects a setting while a restart for new weights is halted
+REVISION_SEEDS = (1095,)  # a short one, since the transcripts have the usual cases
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -49,6 +51,11 @@ def test_transcript(simulator, file):
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_seed_breaks_no_invariant(simulator, seed):
     assert_holds(simulator.submit(run_script, draw_script(seed)).result())
+
+
+@pytest.mark.parametrize("seed", REVISION_SEEDS)
+def test_a_seed_with_revisions_breaks_no_invariant(simulator, seed):
+    assert_holds(simulator.submit(run_script, draw_revision_script(seed)).result())
 
 
 @pytest.mark.search
