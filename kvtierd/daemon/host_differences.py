@@ -75,7 +75,7 @@ def weight_differences(own: Sequence[PlacedEngine], peers: Mapping[str, NodeFact
         if others := _differing_unless_outnumbered(is_same_by_peer):
             yield WEIGHTS_DIFFER(
                 f"{name} runs with other weights than on {join_names(others)}",
-                hint="give all the same files and model; kvtierctl status on a host says what its engines still need to load them",
+                hint="give all the same files and model; kvtierctl status on each host says how it loads them",
                 subject=name,
             )
 

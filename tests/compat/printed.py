@@ -32,6 +32,7 @@ from kvtierd.plan.engine import TierTokens
 from kvtierd.plan.inventory import Disk
 from kvtierd.plan.model import HugepagePlan, NodePlan, PoolPlan
 from kvtierd.policy.recording import format_snapshot_line
+from kvtierd.revisions.model import History, HistoryRow
 from kvtierd.rollout.good_settings import GoodSettings, SettingsHistory
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import load_and_copy
@@ -58,10 +59,14 @@ A2 = ("--settings", FIXTURES / "plans/single-host-a2.toml")
 ASKING = {
     "apply": [()],
     "drain": [("x",)],
+    "engines": [()],
     "events": [()],
+    "history": [()],
     "l3 attach": [("x",)],
     "l3 detach": [("x",)],
     "logs": [("x",)],
+    "maintenance begin": [("x",)],
+    "maintenance end": [("x",)],
     "pause": [()],
     "peers": [()],
     "policy reset": [()],
@@ -170,9 +175,13 @@ def _apart_from_this_host() -> Iterator[None]:
 def _ask_the_daemon(directory: Path, note: Note) -> None:
     socket = directory / "s"
     changed = Adjustments(evict_high=71, evict_low=51, holders=(AddedHolder(index=1, dram_bytes=1),))
+    revision = HistoryRow(
+        number=2, author="x", at_unix_seconds=1.5, changes=("x",), returns_to=1, outcome="taken"
+    )
     texts = {
         "policy_json": Settings.model_validate(LEAST).policy.model_dump_json(),
         "adjustments_json": changed.model_dump_json(),
+        "history_json": History(rows=(revision,)).encode().decode(),
     }
     installed = mock.patch("importlib.metadata.version", return_value="1.0")  # MemCache, also where it is not
     with fake_daemon(socket, texts), installed:
@@ -203,6 +212,8 @@ def _look_at_hosts(directory: Path, note: Note) -> None:
     direct = directory / "direct.toml"
     two_hosts = (FIXTURES / "plans/two-hosts-a2.toml").read_text()
     direct.write_text(two_hosts.replace("[meta]", '[meta]\nendpoint = "direct"\ntls = true'))
+    for verb in ("revisions allow", "revisions deny"):
+        note(verb, "--settings", direct)
     inventory = FIXTURES / "inventory" / "a2-8cards.json"
     note("plan", "--settings", direct, "--node", "host-a", "--inventory", inventory)
     taken = mock.AsyncMock(return_value=read_inventory(inventory))

@@ -15,7 +15,7 @@ COMMAND = re.compile(r"kvtierctl ([a-z][a-z0-9-]*)(?: ([a-z][a-z-]*))?((?: --[a-
 PROSE = {
     "and", "asks", "calls", "can", "cannot", "does", "exits", "from", "has", "imports", "instead", "is", "lacks",
     "makes", "needs", "only", "or", "plans", "prints", "reads", "shows", "take", "tell", "uses", "validates", "warns",
-    "whose", "would",
+    "ends", "waits", "whose", "with", "would",
 }  # fmt: skip
 
 
