@@ -25,7 +25,7 @@ class Signed:
         own_edits: Those that the hosts' files had at that time.
         reached: By host whose file has got it, the text that this had before.
         withdrawn_seconds: By a daemon's loop, when that daemon said that the revision is withdrawn.
-        has_passed: All hosts that were on have been seen to end on it.
+        has_passed: At the last look, all hosts that were on had ended on it.
     """
 
     revision: ClusterRevision
@@ -167,7 +167,7 @@ class Revisions:
             work += await self._find_wrong_file(operator, host, signed, is_withdrawn=has_failed)
         work = work or await self._find_wrong_units(operator, signed, is_withdrawn=has_failed)
         is_over = all(progress.report.stage is HostStage.DONE for progress in answers.values())
-        signed.has_passed |= is_over and bool(signed.reached) and not work
+        signed.has_passed = is_over and bool(signed.reached) and not work
         return work
 
     def _has_been_started(self, signed):
