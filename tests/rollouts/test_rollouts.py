@@ -10,14 +10,14 @@ import pytest
 
 import kvtierd
 from tests.rollouts.mutants import MUTANTS
-from tests.rollouts.revision_scripts import draw_revision_script
+from tests.rollouts.revision_scripts import SETTLE, draw_revision_script
+from tests.rollouts.revision_steps import RevisionSteps
 from tests.rollouts.runner import run_script
 from tests.rollouts.scripts import Script, draw_script
 
 DIRECTORY = Path(__file__).parent
 TRANSCRIPTS = sorted(DIRECTORY.glob("transcripts/*.txt"))
 SEEDS = (*range(10, 22), 990907854)  # the last corrects a setting while a restart for new weights is halted
-REVISION_SEEDS = (1095,)  # a short one, since the transcripts have the usual cases
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -53,9 +53,11 @@ def test_a_seed_breaks_no_invariant(simulator, seed):
     assert_holds(simulator.submit(run_script, draw_script(seed)).result())
 
 
-@pytest.mark.parametrize("seed", REVISION_SEEDS)
-def test_a_seed_with_revisions_breaks_no_invariant(simulator, seed):
-    assert_holds(simulator.submit(run_script, draw_revision_script(seed)).result())
+def test_drawn_scripts_with_revisions_can_be_kept_as_transcripts_and_have_known_steps():
+    for script in map(draw_revision_script, range(200)):
+        assert Script.parse(str(script), script.name) == script
+        names = {line.split()[0].replace("-", "_") for line in script.steps if line != SETTLE}
+        assert names <= set(dir(RevisionSteps))
 
 
 @pytest.mark.search
