@@ -43,6 +43,8 @@ def _lacks_placeholders(pid: int) -> bool:
     """Returns whether the process is a gateway's launcher that has started, and has no socket for placeholders."""
     if b"/run_smg.py\0" not in Path(f"/proc/{pid}/cmdline").read_bytes():
         return False
+    if Path(f"/proc/{pid}/comm").read_bytes() == b"kvtier-gateway\n":
+        return False  # its relay needs none
     # A launcher opens the placeholders' socket first, so one that is still starting is not taken for an old one.
     sockets = Path("/proc/net/unix").read_bytes()
     return b"@kvtierd-restart-%d\n" % pid in sockets and b"@kvtierd-placeholders-%d" % pid not in sockets

@@ -1,6 +1,6 @@
-"""The gateway driver for SMG (PyPI ``smg``). ``run_smg.py`` starts it with the options chosen here.
+"""The gateway driver for SMG (PyPI ``smg``). ``run_smg.py`` starts it behind the relay, with the options chosen here.
 
-SMG is pinned to one minor version, because ``run_smg.py`` swaps the sockets inside its process.
+SMG is pinned to one minor version, because the relay relies on what it writes into a request.
 """
 
 from __future__ import annotations
@@ -18,22 +18,18 @@ from kvtierd.plan.engine import API_VERSION
 from kvtierd.plan.gateway import GatewayContext, GatewayLaunch, GatewayObservation, Worker, WorkerState
 from kvtierd.plan.model import FileSpec, HttpCall, StopPolicy
 from kvtierd.plan.network.addresses import LOOPBACK
-from kvtierd.plan.samples import Sample, read_samples
+from kvtierd.plan.samples import read_samples
 
 LAUNCHER = str(Path(__file__).with_name("run_smg.py"))
 # The label under which SMG reports the id from our list. The field "id" in its answer is SMG's own, which a removal
 # needs.
 _ID_LABEL = "smg.ai/discovery-id"
 _CONTROL_PATHS = ("/workers", "/liveness", "/readiness", "/health")
-_RESPONSES = "smg_http_responses_total"
+RESPONSES_METRIC = "smg_http_responses_total"
 _RETRIES = "smg_worker_retries_total"
 _IN_FLIGHT = "smg_admission_inflight"
 _HEALTH = "smg_worker_health"
-_MODEL_REQUESTS = "smg_router_requests_total"
-_MODEL_SUCCESSES = "smg_router_request_duration_seconds_count"
-_MODEL_ERRORS = "smg_router_request_errors_total"  # without an engine's 429 and 5xx, which SMG retries
-_STATUS_OF_ERROR = {"validation_error": "400", "no_workers": "404", "internal_error": "4xx"}  # any other: 5xx
-_METRICS = (_RESPONSES, _RETRIES, _IN_FLIGHT, _HEALTH, _MODEL_REQUESTS, _MODEL_SUCCESSES, _MODEL_ERRORS)
+_METRICS = (RESPONSES_METRIC, _RETRIES, _IN_FLIGHT, _HEALTH)
 
 
 class SmgDriver:
@@ -44,16 +40,18 @@ class SmgDriver:
 
     def launch(self, context: GatewayContext) -> GatewayLaunch:
         """Returns the launcher's command and configuration file. Starts and writes nothing."""
-        # ``run_smg.py`` reads these keys and several of the options by name. The file must stay its only argument.
-        config = {
+        # The relay reads these keys and several of the options by name. The file must stay its only argument.
+        config: dict[str, Any] = {
             "admin_key_file": context.admin_key_file,
             "api_key_file": context.settings.api_key_file,
             "options": _router_options(context),
         }
+        if context.settings.python:
+            config["python"] = context.settings.python
         file = FileSpec(path=f"{context.conf_dir}/smg.json", content=json.dumps(config, indent=2) + "\n")
         return GatewayLaunch(
             # -I keeps the launcher's directory off sys.path, where this module would hide the package smg.
-            argv=(context.python, "-I", "-u", LAUNCHER, file.path),
+            argv=(context.own_python or context.python, "-I", "-u", LAUNCHER, file.path),
             files=(file,),
             health_path="/liveness",
             workers_call=HttpCall(method="GET", path="/workers", bearer_file=context.admin_key_file),
@@ -103,12 +101,15 @@ class SmgDriver:
             raise ValueError("no metrics of SMG")
         # SMG creates a series at its first use, so a missing one is zero.
         responses = Counter[str]()
-        for sample in samples.get(_RESPONSES, ()):
-            if not sample.labels.get("path", "").startswith(_CONTROL_PATHS):
-                responses[_response_status(sample.labels)] += int(sample.value)
-        model_requests = Counter[str]()
-        for sample in samples.get(_MODEL_REQUESTS, ()):
-            model_requests[sample.labels.get("model", "")] += int(sample.value)
+        by_model: dict[str, Counter[str]] = defaultdict(Counter)
+        for sample in samples.get(RESPONSES_METRIC, ()):
+            if sample.labels.get("path", "").startswith(_CONTROL_PATHS):
+                continue
+            status = _response_status(sample.labels)
+            responses[status] += int(sample.value)
+            if model := sample.labels.get("model"):
+                by_model[model][status] += int(sample.value)
+        counts_by_model = all("model" in sample.labels for sample in samples.get(RESPONSES_METRIC, ()))
         return GatewayObservation(
             requests=responses.total(),
             failed=sum(count for status, count in responses.items() if status.startswith("5")),
@@ -117,23 +118,8 @@ class SmgDriver:
             in_flight=sum(int(sample.value) for sample in samples.get(_IN_FLIGHT, ())),
             healthy_workers=sum(sample.value == 1 for sample in samples.get(_HEALTH, ())),
             responses=responses,
-            model_responses=_model_responses(samples),
-            model_requests=model_requests,
+            model_responses=by_model if counts_by_model else None,
         )
-
-
-def _model_responses(samples: Mapping[str, list[Sample]]) -> dict[str, dict[str, int]]:
-    """Returns the counts of responses by model and HTTP status, from SMG's success and error counters.
-
-    Successes count as "2xx", and errors of an unknown type as "5xx".
-    """
-    models: dict[str, Counter[str]] = defaultdict(Counter)
-    for sample in samples.get(_MODEL_SUCCESSES, ()):
-        models[sample.labels.get("model", "")]["2xx"] += int(sample.value)
-    for sample in samples.get(_MODEL_ERRORS, ()):
-        status = _STATUS_OF_ERROR.get(sample.labels.get("error_type", ""), "5xx")
-        models[sample.labels.get("model", "")][status] += int(sample.value)
-    return dict(models)
 
 
 def _response_status(labels: Mapping[str, str]) -> str:

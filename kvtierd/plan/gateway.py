@@ -27,6 +27,7 @@ class GatewayContext(Record):
 
     Attributes:
         python: ``[gateway] python``, else kvtierd's interpreter.
+        own_python: kvtierd's interpreter.
         metrics_port: Where it must serve ``/metrics``, on 127.0.0.1.
         conf_dir: For the driver's files; the gateway cannot write there.
         workers_file: Replaced atomically with the text of ``render_workers``; on a full disk it is overwritten. It may
@@ -42,6 +43,7 @@ class GatewayContext(Record):
     conf_dir: str
     workers_file: str
     admin_key_file: str
+    own_python: str = ""
     disaggregated: bool = False
     aliases: dict[str, str] = Field(default_factory=dict)
 

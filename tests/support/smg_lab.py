@@ -19,6 +19,7 @@ import psutil
 from kvtierd.base.files import write_atomic
 from kvtierd.base.secrets.files import new_secret
 from kvtierd.gateway import client
+from kvtierd.gateway.relay.config import RelayFacts, facts_path
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.node.host_setup import sync_files
 from kvtierd.plan.gateway import GatewayContext, GatewayPlan, Worker
@@ -71,6 +72,11 @@ class Gateway:
         self.engine, self.worker = self.add_engine("first")
         self.write(DRIVER.render_workers([self.worker]))
         self.admin_key = self.new_key("admin.key")
+        self.tell()
+
+    def tell(self, **facts) -> None:
+        """Writes what the daemon tells the relay."""
+        write_atomic(facts_path(f"{self.root}/workers.json"), RelayFacts(**facts).encode(), mode=0o600)
 
     def add_engine(self, name: str, **fields):
         engine = self.stack.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), Engine))

@@ -34,8 +34,8 @@ def read_secret(path: str) -> str:
         OSError: it cannot be read, or is a link or no file at all.
         ValueError: it is not a private file with a secret in it; the text says what it is, never what it holds.
     """
-    words = _read_private_file(path).split()
-    if not words or not _is_secret(words[-1]):
+    words = read_private_file(path).split()
+    if not words or not is_secret(words[-1]):
         raise ValueError("its last word is not a secret")
     return words[-1]
 
@@ -43,19 +43,19 @@ def read_secret(path: str) -> str:
 def existing_secret(path: str, before: str, after: str) -> str | None:
     """Returns the secret of a private file that holds exactly ``before``, a secret and ``after``; else ``None``."""
     try:
-        text = _read_private_file(path)
+        text = read_private_file(path)
     except (OSError, ValueError):
         return None
     secret = text[len(before) : len(text) - len(after)]
-    return secret if text == before + secret + after and _is_secret(secret) else None
+    return secret if text == before + secret + after and is_secret(secret) else None
 
 
-def _is_secret(word: str) -> bool:
+def is_secret(word: str) -> bool:
     """Returns whether the word is long enough for a secret and has only the characters of a bearer token."""
     return len(word) >= MIN_SECRET_CHARS and set(word) <= _LETTERS
 
 
-def _read_private_file(path: str) -> str:
+def read_private_file(path: str, max_bytes: int = MAX_BYTES) -> str:
     """Returns the text of a real file. Raises ``ValueError`` if others can use the file or it is too long.
 
     The file belongs to the user of a unit, who might put a link to somebody else's file in its place.
@@ -64,7 +64,7 @@ def _read_private_file(path: str) -> str:
         mode = stat.S_IMODE(os.fstat(stream.fileno()).st_mode)
         if mode & 0o077:
             raise ValueError(f"its mode {mode:04o} lets others use it")
-        data = stream.read(MAX_BYTES + 1)
-    if len(data) > MAX_BYTES:
-        raise ValueError(f"it is longer than {MAX_BYTES} bytes")
-    return data.decode("ascii", errors="replace")
+        data = stream.read(max_bytes + 1)
+    if len(data) > max_bytes:
+        raise ValueError(f"it is longer than {max_bytes} bytes")
+    return data.decode(errors="replace")

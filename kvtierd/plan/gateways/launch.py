@@ -60,6 +60,7 @@ def plan_gateway(
     context = GatewayContext(
         settings=settings,
         python=settings.python or node.toolchain.python,
+        own_python=node.toolchain.python,
         metrics_port=_claim_ports(node, settings, unit_id),
         conf_dir=directory,
         workers_file=f"{directory}/workers.json",
