@@ -99,13 +99,15 @@ def open_atomic(
         raise _to_state_error(path, error) from error
 
 
-def write_even_if_full(path: Path | str, data: bytes, *, mode: int) -> None:
+def write_even_if_full(
+    path: Path | str, data: bytes, *, mode: int, owner: tuple[int, int] | None = None
+) -> None:
     """Writes the file atomically, or, on a full file system, overwrites it in place to reuse its blocks.
 
     A reader may see a mix of both contents for a moment then. Raises ``StateError``.
     """
     try:
-        write_atomic(path, data, mode=mode)
+        write_atomic(path, data, mode=mode, owner=owner)
     except StateError as full:
         if full.stable_code != "state.full":
             raise

@@ -138,3 +138,4 @@ def _key_words(text: str) -> Iterator[str]:
     for line in text.splitlines():
         if not line.startswith("-----"):
             yield from line.split()[-1:]
+            yield from line.partition("#")[0].replace(":", " ").split()[-1:]  # NAME:KEY, or before a comment

@@ -9,14 +9,17 @@ import functools
 import itertools
 import math
 from collections.abc import Collection, Iterable
+from pathlib import Path
 
 from pydantic import TypeAdapter
 
+from kvtierd.base.accounts import file_owner
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.files import is_file_up_to_date, write_even_if_full
 from kvtierd.base.foreign import DeadlineCalls, describe_exception
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.sanitize import sanitize
+from kvtierd.base.secrets.old_key_lines import find_old_lines
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import GATEWAY_WORKERS
 from kvtierd.base.tasks import Job
@@ -26,6 +29,7 @@ from kvtierd.errors import KvtierError, StateError
 from kvtierd.gateway.client import GatewayError, list_workers, remove_worker
 from kvtierd.gateway.placeholders import Placeholders
 from kvtierd.gateway.ranks import count_in_flight_by_engine, split_by_port
+from kvtierd.gateway.relay.config import RelayFacts, facts_path
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.gateway.wire import confirmation_to_wire, report_from_wire
 from kvtierd.gateway.workers import Confirmation, WorkerReport, choose_workers, count_engines
@@ -61,7 +65,8 @@ class LocalGateway:
 
     Attributes:
         save_problem: Why the reports could not be saved for the next daemon.
-        placeholders: They stand in for models without an engine.
+        placeholders: They stand in for models without an engine at a plugin's gateway.
+        old_key_lines: Those of the clients' key file from before each line was a key.
         traffic: The gateway's clients, for the answers to the nodes. The traffic monitor sets it.
         routed: The ids of the workers that the gateway has last named; ``None`` until it has answered.
         further_ranks: How many of the gateway's own workers were then the second or a later rank of an engine.
@@ -89,8 +94,7 @@ class LocalGateway:
         self.traffic: pb.Traffic | None = None
         self.routed: Collection[str] | None = None
         self.further_ranks = 0
-        # Whether the file may have placeholders that end with the gateway.
-        self._lists_launchers_ports = False
+        self.old_key_lines = find_old_lines(node.state_dir)
 
     @property
     def name(self) -> str:
@@ -161,13 +165,8 @@ class LocalGateway:
         return view.pid if view else None
 
     def why_not_start(self) -> str | None:
-        """Returns a reason while the list of workers is unwritten or has the last launcher's ports; else ``None``."""
-        if self._write_problem:
-            return self._write_problem
-        if self._lists_launchers_ports:
-            # Anybody may have taken them since, and would get prompts and the clients' key.
-            return "waits until the ports of its last run have left its list of workers"
-        return None
+        """Returns a reason while the list of workers is unwritten; else ``None``."""
+        return self._write_problem or None
 
     async def accept_from_peer(self, sender: str, request: pb.ReportWorkersRequest) -> pb.ReportWorkersReply:
         """Runs ``accept_report`` for a peer's gRPC call. Raises ``ClusterError`` if the report is malformed."""
@@ -260,21 +259,15 @@ class LocalGateway:
         )
         workers, self._excluded = choose(disaggregated=plan.disaggregated)
         view = self._node.view(plan.unit or "")
-        served_names = self._known_served_names(plan)
         if not workers and view is not None and view.stale:
             # The roles may have changed, and nothing was restarted yet.
             (workers, self._excluded) = choose(disaggregated=not plan.disaggregated)
-            served_names = set()
-        if view is None:
-            served_names = set()  # the supervisor has yet to see this plan
-        launcher = view if plan.driver == SmgDriver.name else None
+        has_relay = plan.driver == SmgDriver.name
+        without_relay = set() if has_relay else self._known_served_names(plan)
         placeholders = await self.placeholders.update_listed(
-            workers, served_names, launcher, disaggregated=plan.disaggregated
+            workers, without_relay, disaggregated=plan.disaggregated
         )
         workers = [*split_by_port(workers), *placeholders]
-        # Set before the write and cleared after it, so that no gateway starts in between.
-        has_launchers_ports = launcher is not None and bool(placeholders)
-        self._lists_launchers_ports |= has_launchers_ports
         # Before the file is written, or ``_remove_unlisted`` could take a new worker for a foreign one.
         self._record_listed(name for worker in workers for name in (worker.id, worker.url))
         try:
@@ -283,16 +276,34 @@ class LocalGateway:
                 lambda: self._require_driver(plan).render_workers(workers).encode(),
                 seconds=ASK_SECONDS,
             )
-            if not await asyncio.to_thread(is_file_up_to_date, plan.workers_file, data, mode=0o644):
-                await asyncio.to_thread(write_even_if_full, plan.workers_file, data, mode=0o644)
+            if has_relay:  # first, so that no engine is listed without its key
+                await self._write_relay_facts(plan, reports, workers)
+            await asyncio.to_thread(_update_file, Path(plan.workers_file), data, 0o644)
             self._write_problem = ""
-            if self._lists_launchers_ports and not has_launchers_ports:
-                self._lists_launchers_ports = False
-                self._node.supervisor.wake()
         except KvtierError as error:
             self._write_problem = error.message_with_reason()
         except Exception as error:  # noqa: BLE001 - the driver is plugin code
             self._write_problem = f"its driver cannot write the list of workers: {describe_exception(error)}"
+
+    async def _write_relay_facts(
+        self, plan: GatewayPlan, reports: dict[str, WorkerReport], workers: Iterable[Worker]
+    ) -> None:
+        """Raises ``KvtierError`` if the file cannot be written for the gateway's user."""
+        entries = (entry for report in reports.values() for entry in report.engines)
+        keys_by_id = {
+            rank.id: entry.api_key
+            for entry in entries
+            if entry.worker is not None and entry.api_key is not None
+            for rank in split_by_port([entry.worker])
+        }
+        facts = RelayFacts(
+            models=sorted(self._known_served_names(plan)),
+            engine_keys={worker.url: keys_by_id[worker.id] for worker in workers if worker.id in keys_by_id},
+            old_lines=self.old_key_lines,
+        )
+        spec = self._node.plan.unit(plan.unit or "") if self._node.plan is not None else None
+        user = spec.user if spec is not None else None
+        await asyncio.to_thread(_update_file, facts_path(plan.workers_file), facts.encode(), 0o600, user)
 
     def _record_listed(self, names: Iterable[str]) -> None:
         """Records the ids and addresses in the list, and remembers those that have left it for ``UNLISTED_SECONDS``."""
@@ -339,7 +350,7 @@ class LocalGateway:
 
         Does nothing while the list cannot be written, or within ``UNLISTED_SECONDS`` of the daemon's start.
 
-        Whoever has the admin key can add one, and it would get prompts and the clients' key.
+        Whoever has the admin key can add one, and a plugin's gateway would send it prompts.
         """
         if self._write_problem or monotonic_seconds() - self._started_seconds < UNLISTED_SECONDS:
             return  # the gateway may still have an earlier list
@@ -361,6 +372,13 @@ class LocalGateway:
                 )
                 self._node.events.add("error", "gateway.unlisted-worker", message, unit=plan.unit or "")
         self._unlisted = set(unlisted)
+
+
+def _update_file(path: Path, data: bytes, mode: int, user: str | None = None) -> None:
+    account = file_owner(user)
+    owner = account.owner if account else None
+    if not is_file_up_to_date(path, data, mode=mode, owner=owner):
+        write_even_if_full(path, data, mode=mode, owner=owner)
 
 
 def _served_name(worker: Worker, plan: GatewayPlan) -> str:

@@ -11,6 +11,7 @@ from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.foreign import describe_exception
 from kvtierd.base.http import fetch_text
 from kvtierd.base.problems import Problem, ProblemKind
+from kvtierd.base.secrets.files import read_secret
 from kvtierd.base.tasks import spawn, suppress_and_log, survive_errors, wait_for_event
 from kvtierd.base.wording import join_names
 from kvtierd.cluster.peers.wire import MAX_ENGINES
@@ -33,6 +34,7 @@ from kvtierd.gateway.workers import (
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import sum_known
 from kvtierd.plan.gateway import GatewayPlan, Worker
+from kvtierd.plan.units import engine_id
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView, placeholder_spec
 
@@ -142,7 +144,7 @@ class GatewayMembership:
         for name in self._recipient_names() - self._recipients.keys():
             recipient = self._recipients[name] = _Recipient()
             recipient.task = spawn(f"keep {name} informed of engines", self._keep_reporting(name))
-        # The placeholders end with the gateway, and this node's report has the list written again.
+        # A gateway that has started or ended changes every answer.
         earlier_gateway_pid = self._gateway_pid
         self._gateway_pid = self.local.pid
         if before != self._entries or earlier_gateway_pid != self._gateway_pid:
@@ -164,7 +166,7 @@ class GatewayMembership:
         listed_runs = {entry.run_id for entry in before.values() if entry.worker is not None}
         unlisted = [view.id for view in views if (view.id, view.instance) not in listed_runs]
         self._held_back = set(filter(self._awaits_proof, unlisted))
-        return {
+        entries = {
             view.id: next_engine_entry(
                 view,
                 self._planned_worker(plan, view),
@@ -177,6 +179,18 @@ class GatewayMembership:
             )
             for view in views
         }
+        return {unit: self._add_api_key(entry) for unit, entry in entries.items()}
+
+    def _add_api_key(self, entry: EngineEntry) -> EngineEntry:
+        """Reads a listed engine's key once for each instance, since the file may already hold that of the next."""
+        if entry.worker is None or entry.api_key is not None:
+            return entry
+        files = (e.api_key_file for e in self._node.settings.engine if engine_id(e.name) == entry.unit)
+        key_file = next(files, None)
+        try:
+            return dataclasses.replace(entry, api_key=read_secret(key_file) if key_file else "")
+        except (OSError, ValueError):  # the engine's own probe reports it
+            return entry
 
     def _reported_entries(self) -> tuple[EngineEntry, ...]:
         """Returns the entries of this node's engines, and of those that it lacks."""
@@ -225,8 +239,7 @@ class GatewayMembership:
     def _seconds_to_next_report(self, answer: Confirmation) -> float:
         """Returns the pause, which is shorter during an unconfirmed change or a problem."""
         unconfirmed = [unit for unit, entry in self._entries.items() if not answer.confirms(entry)]
-        awaits_launcher = self._gateway_pid is not None and self.local.placeholders.awaits_launcher
-        if awaits_launcher or any(map(self._has_changed_recently, unconfirmed)):
+        if any(map(self._has_changed_recently, unconfirmed)):
             return POLL_SECONDS
         if unconfirmed or answer.problem:
             return RETRY_SECONDS

@@ -1,7 +1,4 @@
-"""The servers behind ``kvtierd.gateway.placeholders``: each passes a gateway's health check and refuses every request.
-
-``run_smg.py`` loads this file in the gateway's interpreter, so it uses only the standard library.
-"""
+"""The servers behind ``kvtierd.gateway.placeholders``: each passes a gateway's health check and refuses every request."""
 
 from __future__ import annotations
 

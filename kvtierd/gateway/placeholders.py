@@ -1,44 +1,27 @@
-"""Stands in for a known model that has no engine, so that clients get status 503 and retry.
+"""Stands in for a known model that has no engine at a plugin's gateway, so that clients get status 503 and retry.
 
 A gateway answers 404 for a model without workers, which clients take as final. It registers only a worker that passes a
-health check, so each placeholder is a small server on loopback that does, and refuses every request.
-
-Whoever has a listed port gets prompts and the clients' key, and the list outlasts a crash of the daemon. So the servers run
-in the gateway's launcher. The daemon runs them only for a plugin's gateway, which has no launcher.
+health check, so each placeholder is a small server on loopback that does, and refuses every request. SMG's relay needs none.
 """
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence, Set
-
-from pydantic import TypeAdapter
 
 from kvtierd.base.tasks import suppress_and_log
 from kvtierd.gateway.placeholder_servers import MAX_MODELS, PlaceholderServers
 from kvtierd.plan.gateway import Worker
 from kvtierd.plan.network.addresses import LOOPBACK
-from kvtierd.units.in_place import ask_main_process
-from kvtierd.units.unit_state import UnitState
-from kvtierd.units.views import UnitView
-
-LAUNCHER_SECONDS = 1.0  # the list of engines waits meanwhile
-MAX_ANSWER_BYTES = 128 * 1024
 
 
 class Placeholders:
     """Decides which placeholders are listed, and has their servers opened.
 
     A placeholder stays listed until the gateway routes to an engine of its model, or there would be a 404 between the two.
-
-    Attributes:
-        awaits_launcher: A placeholder is missing because the launcher has only just been started.
     """
 
     def __init__(self) -> None:
-        self.awaits_launcher = False
         self._own_servers = PlaceholderServers()
-        self._launcher_pid: int | None = None  # for which ``_workers`` were opened
         self._workers: dict[str, Worker] = {}  # by served name
         # ``_listed`` holds the served names whose placeholder is in the list that kvtierd writes. ``_routable`` holds the
         # ids of the workers that the gateway last reported as ready, which lags behind that list.
@@ -48,20 +31,15 @@ class Placeholders:
         self._closed = False
 
     async def update_listed(
-        self, engines: Sequence[Worker], known: Set[str], launcher: UnitView | None, *, disaggregated: bool
+        self, engines: Sequence[Worker], known: Set[str], *, disaggregated: bool
     ) -> list[Worker]:
         """Returns a placeholder worker for each name in ``known`` that no engine serves yet, opening servers as needed.
 
         Returns no placeholders after ``close``, or if any engine's served name is unknown.
 
-        ``launcher`` is the gateway's unit if ``run_smg.py`` is its command, whether it runs or not. ``disaggregated``
-        only gives the placeholders the role "decode".
+        ``disaggregated`` only gives the placeholders the role "decode".
         """
         # Calls must not overlap, or a name could get two servers. ``LocalGateway`` calls this under its write lock.
-        launcher_pid = launcher.pid if launcher else None
-        if launcher_pid != self._launcher_pid:
-            self._launcher_pid = launcher_pid
-            self._workers = {}  # their ports were freed when the last launcher ended
         self._engines = engines
         without_engine = known - {engine.served_name for engine in engines}
         not_taken_over = (known & self._listed) - self._names_with_routed_engine()
@@ -72,13 +50,11 @@ class Placeholders:
         if missing := sorted(wanted - self._workers.keys())[: MAX_MODELS - len(self._workers)]:
             # The engines must be listed even if this fails.
             with suppress_and_log("open placeholders", OSError, ValueError):
-                ports = await self._open_servers(missing, launcher)
+                ports = await self._own_servers.open(missing)
                 self._workers |= {
                     name: _placeholder_worker(name, ports[name]) for name in missing if name in ports
                 }
         self._listed = set(wanted & self._workers.keys())
-        is_starting = launcher is not None and launcher.state is UnitState.STARTING
-        self.awaits_launcher = is_starting and self._listed != wanted
         role = {"role": "decode" if disaggregated else "both"}
         return [self._workers[name].model_copy(update=role) for name in sorted(self._listed)]
 
@@ -104,28 +80,12 @@ class Placeholders:
         return bool(self._listed & self._names_with_routed_engine())
 
     def close(self) -> None:
-        """Closes the daemon's own servers; no placeholder is listed from now on."""
+        """Closes the servers; no placeholder is listed from now on."""
         self._closed = True
         self._own_servers.close()
 
     def _names_with_routed_engine(self) -> set[str]:
         return {engine.served_name for engine in self._engines if engine.id in self._routable}
-
-    async def _open_servers(self, names: list[str], launcher: UnitView | None) -> dict[str, int]:
-        """Opens placeholder servers in the launcher, or in the daemon if the gateway cannot.
-
-        Returns the ports by name; empty while the launcher is down or does not listen yet.
-        """
-        if launcher is None:
-            return await self._own_servers.open(names)
-        if launcher.pid is None:
-            return {}
-        try:
-            async with asyncio.timeout(LAUNCHER_SECONDS):
-                answer = await ask_main_process(launcher.pid, "placeholders", names, MAX_ANSWER_BYTES)
-        except ConnectionRefusedError:
-            return {}
-        return TypeAdapter(dict[str, int]).validate_json(answer)
 
 
 def _placeholder_worker(name: str, port: int) -> Worker:

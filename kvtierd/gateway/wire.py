@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any, get_args
 
+from kvtierd.base.secrets.files import MAX_BYTES, is_secret
 from kvtierd.cluster.peers.events import sanitize_line
 from kvtierd.cluster.peers.wire import (
     MAX_ENGINES,
@@ -42,6 +43,7 @@ def report_to_wire(report: WorkerReport) -> pb.ReportWorkersRequest:
             served_name=entry.served_name,
             role=entry.role,
             is_headless=entry.is_headless,
+            api_key=entry.api_key,
         )
         if (worker := entry.worker) is not None:
             wire.id = worker.id
@@ -74,6 +76,7 @@ def report_from_wire(request: pb.ReportWorkersRequest) -> WorkerReport:
             validate_text("served_name", wire.served_name),
             validate_text("role", wire.role),
             wire.is_headless,
+            _validate_key(wire.api_key) if wire.HasField("api_key") else None,
         )
         for wire in validate_count("engines", request.engines, MAX_ENGINES)
     )
@@ -132,6 +135,13 @@ def _worker_from_wire(wire: pb.ReportedEngine, sender: str) -> Worker:
     if not is_well_formed(worker, sender):
         raise malformed_error(f"the id or the address of worker {wire.id[:80]!r}")
     return worker
+
+
+def _validate_key(key: str) -> str:
+    """Raises ``ClusterError`` for a key that could not be sent in a header."""
+    if key and not (is_secret(key) and len(key) <= MAX_BYTES):
+        raise malformed_error("an engine's key")
+    return key
 
 
 def _require_literal(field_name: str, value: str, literal: object) -> Any:

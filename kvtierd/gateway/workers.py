@@ -34,6 +34,7 @@ class EngineEntry:
         reason: Why it is not "in".
         served_name, role: Those of its worker, also while it has none; "" if it is to have none.
         is_headless: It is a part of an engine whose HTTP API is on another node.
+        api_key: The one that this instance requires; "" for none, ``None`` if that is not known.
     """
 
     unit: str
@@ -44,6 +45,7 @@ class EngineEntry:
     served_name: str = ""
     role: str = ""
     is_headless: bool = False
+    api_key: str | None = dataclasses.field(default=None, repr=False)
 
     @property
     def run_id(self) -> tuple[str, str]:

@@ -10,9 +10,12 @@ import dataclasses
 import functools
 from collections.abc import Awaitable, Callable, Sequence
 
+from kvtierd.base.secrets.client_keys import find_sleeping_lines
+from kvtierd.base.secrets.old_key_lines import find_old_lines
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import GATEWAY_ACCESS
 from kvtierd.base.tasks import Job, suppress_and_log
+from kvtierd.base.wording import join_names
 from kvtierd.errors import StateError
 from kvtierd.node.preview.gateway_access import (
     API_KEY,
@@ -20,7 +23,6 @@ from kvtierd.node.preview.gateway_access import (
     GatewayAccess,
     access_from,
     describe_client_changes,
-    describe_keyed_engines,
     describe_replaced_files,
     key_files,
     replaced_files,
@@ -67,10 +69,20 @@ class GatewayKeys:
         )
         self._running = self._file.load(GatewayAccess.from_stored, None)
         self._note = ""
+        self._old_lines = find_old_lines(node.state_dir)
+        self._sleeping_lines: list[int] = []
 
     def notes(self) -> list[str]:
-        """Returns a line if the last ``refresh`` found a key or certificate that the running gateway lacks."""
-        return [self._note] if self._note else []
+        """Returns what the last ``refresh`` found: files that the running gateway lacks, and lines that are no keys."""
+        notes = [self._note] if self._note else []
+        gateway = self._node.settings.gateway
+        if self._sleeping_lines and gateway is not None and gateway.api_key_file:
+            numbers = join_names([str(number) for number in self._sleeping_lines[:10]])
+            notes.append(
+                f"in {gateway.api_key_file}, lines from before the upgrade are no keys, as they were none then: {numbers};"
+                " remove each, or give it a new name as in NAME: KEY, and run kvtierctl apply"
+            )
+        return notes
 
     def secret_of_keys_in_force(self) -> str | None:
         """Returns a text that stands for the running gateway's set of API keys, and is as secret as they are.
@@ -80,8 +92,8 @@ class GatewayKeys:
         view = self._node.view(_gateway_unit(self._node.plan))
         if view is None or view.pid is None or self._running is None:
             return None
-        digest = self._running.digests.get(API_KEY, "")
-        return None if digest == UNREAD_DIGEST else digest
+        digests = self._running.key_digests
+        return None if UNREAD_DIGEST in digests else " ".join(sorted(digests))
 
     async def refresh(self) -> None:
         """Reads the files in the background, and waits only briefly, since a mount may hang."""
@@ -118,10 +130,7 @@ class GatewayKeys:
             refusals = await self._check_files(settings, inventory, plan, replaced != [API_KEY])
             if refusals:
                 return GatewayChange(notes=[f"{r.message}; {r.hint}" for r in refusals], refusals=refusals)
-        notes = [describe_replaced_files(gateway, replaced)]
-        if API_KEY in replaced and (warning := describe_keyed_engines(settings)):
-            notes.append(warning)
-        return GatewayChange((unit,), failing_requests, notes)
+        return GatewayChange((unit,), failing_requests, [describe_replaced_files(gateway, replaced)])
 
     async def _update_note(self) -> None:
         gateway = self._node.settings.gateway or GatewaySettings()
@@ -135,14 +144,16 @@ class GatewayKeys:
         """Returns what a start would get now. A file that cannot be read counts as empty."""
         read = self._node.access.view.text
         texts = {name: await asyncio.to_thread(read, path) for name, path in key_files(gateway).items()}
-        return access_from(gateway, texts)
+        if gateway == self._node.settings.gateway:
+            self._sleeping_lines = find_sleeping_lines(texts.get(API_KEY) or "", self._old_lines)
+        return access_from(gateway, texts, self._old_lines)
 
     async def _read_in_time(self, gateway: GatewaySettings) -> GatewayAccess:
         try:
             async with asyncio.timeout(READ_SECONDS):
                 return await self._read(gateway)
         except TimeoutError:
-            return access_from(gateway, {})
+            return access_from(gateway, {}, self._old_lines)
 
     def _record_if_unknown(self, present: GatewayAccess) -> None:
         """Takes the present files for those of a running gateway whose start is not on record."""

@@ -73,8 +73,8 @@ class EngineSettings(RunnerSettings):
     )
     api_key_file: AbsolutePath | None = Field(
         None,
-        description="file with the API key that the engine is configured to require; kvtierd sends it with its requests",
-        examples=["/etc/kvtierd/gateway.key"],
+        description="file with the API key that the engine is configured to require; kvtierd and the gateway send it",
+        examples=["/etc/kvtierd/chat.key"],
     )
     group: UnitName | None = Field(
         None,

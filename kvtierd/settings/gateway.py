@@ -53,7 +53,7 @@ class GatewaySettings(Section):
     )
     api_key_file: AbsolutePath | None = Field(
         None,
-        description="file with the key that clients must send, which the engines also receive; default: no key",
+        description="file with the keys of the clients, one KEY or NAME: KEY a line; default: no key",
         examples=["/etc/kvtierd/gateway.key"],
     )
     tls_cert_file: AbsolutePath | None = Field(

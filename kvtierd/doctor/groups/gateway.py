@@ -10,7 +10,9 @@ from pathlib import Path
 from typing import Final
 
 from kvtierd.base.extras import install_hint
-from kvtierd.base.secrets.files import MIN_SECRET_CHARS, read_secret
+from kvtierd.base.secrets.client_keys import read_client_keys
+from kvtierd.base.secrets.files import MIN_SECRET_CHARS
+from kvtierd.base.secrets.old_key_lines import find_old_lines
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, ok, unknown, warn, worst
 from kvtierd.cluster.certificates.validation import EXPIRES_SOON_SECONDS, validity_period
 from kvtierd.doctor.host_files import local_path, path_exists
@@ -91,7 +93,7 @@ async def check_key_files(context: CheckContext) -> Outcome:
         elif not context.read(path).strip():
             outcomes.append(fail(f"{path} is empty"))
         elif path == gateway.api_key_file and (problem := _api_key_problem(context, path)):
-            hint = f"use a regular file of mode 0600 with at least {MIN_SECRET_CHARS} letters, digits and -._~+/="
+            hint = f"use a regular file of mode 0600, each line with a key of at least {MIN_SECRET_CHARS} characters"
             outcomes.append(fail(f"the gateway rejects {path}: {problem}", hint))
         elif gateway.user and not (result := await context.run("test", "-r", path, user=gateway.user)).ok:
             hint = f"chown {gateway.user} {path}, and let that user enter its directory"
@@ -102,8 +104,10 @@ async def check_key_files(context: CheckContext) -> Outcome:
 
 def _api_key_problem(context: CheckContext, path: str) -> str:
     """Returns why the gateway would reject this API key file, or ""."""
+    assert context.settings is not None  # it has named the file
+    old_lines = find_old_lines(local_path(context.view, context.settings.paths.state))
     try:
-        read_secret(str(local_path(context.view, path)))
+        read_client_keys(str(local_path(context.view, path)), old_lines)
     except (OSError, ValueError) as error:
         return str(error)
     return ""

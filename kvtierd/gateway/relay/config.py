@@ -13,9 +13,9 @@ from typing import Any, Generic, TypeVar
 
 from kvtierd.base.secrets.client_keys import ClientKey, OldLines, read_client_keys
 from kvtierd.base.secrets.files import read_secret
+from kvtierd.base.secrets.old_key_lines import RELAY_FILE
 
 EXIT_CONFIG = 78  # a restart cannot help
-FACTS_FILE = "relay.json"  # beside the list of workers
 LEAVING_SECONDS = 15.0  # by then SMG has dropped a worker that has left its list
 
 T = TypeVar("T")
@@ -43,7 +43,7 @@ class RelayFacts:
     old_lines: OldLines = dataclasses.field(default_factory=OldLines)
 
     def encode(self) -> bytes:
-        return json.dumps(dataclasses.asdict(self), sort_keys=True).encode()
+        return json.dumps({"version": 1, **dataclasses.asdict(self)}, sort_keys=True).encode()
 
     @classmethod
     def decode(cls, data: bytes) -> RelayFacts:
@@ -52,7 +52,7 @@ class RelayFacts:
 
 
 def facts_path(workers_file: str) -> Path:
-    return Path(workers_file).with_name(FACTS_FILE)
+    return Path(workers_file).with_name(RELAY_FILE)
 
 
 def read_config(path: str) -> dict[str, Any]:

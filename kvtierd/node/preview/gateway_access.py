@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-import hashlib
+import contextlib
 from collections.abc import Mapping
 from typing import Final
 
 from pydantic import Field
 
+from kvtierd.base.secrets.client_keys import OldLines, digest_key, parse_client_keys
 from kvtierd.base.wording import join_names
 from kvtierd.plan.network.addresses import bracket_ipv6, canonical_host
 from kvtierd.plan.record import Record
-from kvtierd.settings import GatewaySettings, Settings
+from kvtierd.settings import GatewaySettings
 
 API_KEY: Final = "api_key_file"
 _CERTIFICATE: Final = "tls_cert_file"
 _CONTENTS: Final = {API_KEY: "API key", _CERTIFICATE: "certificate", "tls_key_file": "TLS key"}
 
-UNREAD_DIGEST: Final = hashlib.sha256(b"").hexdigest()  # of a file that could not be read
+UNREAD_DIGEST: Final = digest_key("")  # of a file that could not be read
 
 
 class GatewayAccess(Record):
@@ -26,11 +27,18 @@ class GatewayAccess(Record):
     Attributes:
         digests: Of each key or certificate, by the setting that names its file. With one, guesses of the key could be
             tested, so they must reach no reply, log or peer.
+        client_keys: A digest of each key of a client, if the file has several or names them.
     """
 
     host: str
     port: int
     digests: dict[str, str] = Field(repr=False)
+    client_keys: tuple[str, ...] = Field(default=(), repr=False)
+
+    @property
+    def key_digests(self) -> set[str]:
+        """One for each key of a client."""
+        return set(self.client_keys or filter(None, [self.digests.get(API_KEY)]))
 
     @property
     def scheme(self) -> str:
@@ -46,19 +54,23 @@ def key_files(gateway: GatewaySettings) -> dict[str, str]:
     return {setting: path for setting in _CONTENTS if (path := getattr(gateway, setting))}
 
 
-def access_from(gateway: GatewaySettings, texts: Mapping[str, str | None]) -> GatewayAccess:
+def access_from(
+    gateway: GatewaySettings, texts: Mapping[str, str | None], old_lines: OldLines
+) -> GatewayAccess:
     """Returns the access that a start with these texts of the ``key_files`` gives. Line endings make no difference."""
-    digests = {}
-    for setting in key_files(gateway):
-        text = texts.get(setting) or ""
-        content = " ".join(sorted(_api_keys(text)) if setting == API_KEY else text.split())
-        digests[setting] = hashlib.sha256(content.encode()).hexdigest()
-    return GatewayAccess(host=gateway.host, port=gateway.port, digests=digests)
-
-
-def _api_keys(text: str) -> set[str]:
-    """Returns the keys that a gateway accepts with this text of its key file: the last word."""
-    return set(text.split()[-1:])
+    words = {setting: (texts.get(setting) or "").split() for setting in key_files(gateway)}
+    keys = []
+    if API_KEY in words:
+        with contextlib.suppress(ValueError):  # an invalid file counts by its words
+            keys = parse_client_keys(texts.get(API_KEY) or "", old_lines)
+            words[API_KEY] = sorted(f"{each.name}:{each.key}" if each.name else each.key for each in keys)
+    is_one_word = words.get(API_KEY) == [each.key for each in keys[:1]]
+    return GatewayAccess(
+        host=gateway.host,
+        port=gateway.port,
+        digests={setting: digest_key(" ".join(found)) for setting, found in words.items()},
+        client_keys=() if is_one_word else tuple(digest_key(each.key) for each in keys),
+    )
 
 
 def replaced_files(running: GatewayAccess, new: GatewayAccess) -> list[str]:
@@ -81,24 +93,14 @@ def describe_client_changes(running: GatewayAccess, new: GatewayAccess) -> list[
         sentences.append(
             f"all that come by {running.scheme}: clients must change their scheme to {new.scheme}"
         )
-    if API_KEY in replaced_files(running, new):
-        which = "with the old key" if API_KEY in running.digests else "without a key"
-        sentences.append(f"all {which}, which get 401: clients must send the new key")
+    withdrawn = running.key_digests - new.key_digests
+    if new.key_digests and not running.key_digests:
+        sentences.append("all without a key, which get 401: clients must send the new key")
+    elif new.key_digests and withdrawn == running.key_digests:
+        sentences.append("all with the old key, which get 401: clients must send the new key")
+    elif new.key_digests and withdrawn:
+        sentences.append(f"those with a key that has left the file ({len(withdrawn)} of them), which get 401")
     return sentences
-
-
-def describe_keyed_engines(settings: Settings) -> str:
-    """Returns a warning about the gateway's engines that require its API key; "" if none does."""
-    model = settings.gateway.model if settings.gateway else None
-    names = [
-        engine.name for engine in settings.engine if engine.api_key_file and model in {None, engine.model}
-    ]
-    if not names:
-        return ""
-    return (
-        f"engines need the same key as the gateway: requests to {join_names(names)} fail unless these accept the new"
-        ' one; docs/recipes.md, "Replace the gateway\'s key", gives the order'
-    )
 
 
 def _covers_host(new: str, old: str) -> bool:

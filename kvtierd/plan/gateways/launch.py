@@ -210,7 +210,13 @@ def _plan_workers(
             node.remarks.refuse(
                 "gateway.engine-key",
                 f"engine {engine.name} requires an API key, and the gateway has none",
-                "set [gateway] api_key_file to a file with the same key",
+                "set [gateway] api_key_file, since the gateway would open the engine to everybody",
+            )
+        elif engine.api_key_file and engine.api_key_file == settings.api_key_file:
+            node.remarks.note(
+                "gateway.shared-key",
+                f"engine {engine.name} has the gateway's key file, so the last key in it opens the engine and must stay"
+                " last; give the engine a key and an api_key_file of its own",
             )
         if engine.role != "both" and not planned.launch.handover and planned.launch.bootstrap_port is None:
             node.remarks.note(
