@@ -117,14 +117,12 @@ def test_turning_tls_on_under_clients_is_announced_and_taken_back(node):
 
 def test_apply_brings_a_replaced_key_and_no_rollback_restores_the_old_one(node, key_file):
     engine_pid = node.pid("engine-ref")
-    recipe = follow("gateway-key", node)
-    next(recipe)
-    new = key_file.read_text().strip()
+    key_file.write_text(new := "other-key-" * 4)
     assert key_notes(node) == [Mentions(str(key_file), "kvtierctl apply")]
     kvtierctl(node, "reload")
     assert statuses(node.url, OLD, new) == [200, 401]
 
-    output = next(recipe)
+    output = kvtierctl(node, *APPLY)
 
     assert output == Mentions(
         "unit restarting  gateway-main", "all with the old key, which get 401", "verdict: ready"
@@ -232,22 +230,20 @@ def test_no_digest_of_a_key_is_shown_or_stored_elsewhere(node, key_file, tmp_pat
     assert node.client.get_plan(all_fields=True).plan_json == plan, "nor is anything derived from it"
 
 
-def test_the_recipe_for_engines_with_the_same_key_fails_only_clients_with_the_wrong_one(
-    tmp_path, monkeypatch
-):
+def test_keys_of_teams_and_engines_are_replaced_under_traffic_without_a_failed_request(tmp_path, monkeypatch):
     keyed_engine.install(tmp_path)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
     node = GatewayNode()
     directory = node.directory
-    write_private(directory / "new.key", NEW)
+    steady = "steady-key-" * 3
     keyed = {
         "plugin": "keyed",
         "model": "refengine",
-        "api_key_file": write_private(directory / "chat.key", OLD),
-        "args": {"config": write_private(directory / "chat.yaml", f"api-key: {OLD}\n")},
+        "api_key_file": write_private(directory / "chat.key", NEW),
+        "args": {"config": write_private(directory / "chat.yaml", f"api-key: {NEW}\n")},
     }
-    gateway = {"api_key_file": write_private(directory / "gateway.key", OLD)}
-    node.configure({"engine": dict.fromkeys(node.engines, keyed), "gateway": gateway})
+    key_file = write_private(directory / "gateway.key", f"support: {steady}\nsearch: {OLD}\n")
+    node.configure({"engine": dict.fromkeys(node.engines, keyed), "gateway": {"api_key_file": key_file}})
 
     def clients(key):
         expected = {"a prompt": ask(node.url, "a prompt", headers=bearer(key)).text}
@@ -255,17 +251,25 @@ def test_the_recipe_for_engines_with_the_same_key_fails_only_clients_with_the_wr
         load.headers = bearer(key)
         return load
 
-    with node:
-        recipe = follow("shared-key", node)
+    with node, clients(steady) as others:
+        engine_pids = [node.pid(f"engine-{name}") for name in node.engines]
+        recipe = follow("gateway-key", node)
         with clients(OLD) as before:
-            for _ in range(3):
-                next(recipe)
+            next(recipe)
+            assert re.search("failed requests +none", next(recipe))
             before.wait_for_more(5)
-        assert "engines need the same key as the gateway: requests to ref and ref2" in next(recipe)
-        with clients(NEW) as after:
+        new = Path(key_file).read_text().split()[-1]
+        with clients(new) as after:
             list(recipe)
             after.wait_for_more(5)
+        assert statuses(node.url, OLD, new, NEW) == [401, 200, 401]
+        assert statuses(node.engines["ref"], steady, new, NEW) == [401, 401, 200]
+        assert [node.pid(f"engine-{name}") for name in node.engines] == engine_pids
 
-        assert errors(before.answers + after.answers) == []
-        for url in (node.url, *node.engines.values()):
-            assert statuses(url, OLD, NEW) == [401, 200]
+        list(follow("engine-key", node))
+        others.wait_for_more(5)
+        assert statuses(node.engines["ref"], NEW) == [401]
+        log = kvtierctl(node, "logs", "gateway")
+
+    assert errors(before.answers + after.answers + others.answers) == []
+    assert log == Mentions('"team": "support", "model": "refengine"')

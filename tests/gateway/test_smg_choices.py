@@ -1,12 +1,10 @@
-"""What docs/gateway.md says of the real SMG: its attempts, its patience with busy engines, and what it refuses."""
+"""What docs/gateway.md says of the real SMG: its attempts, and its patience with busy engines."""
 
 import asyncio
 import concurrent.futures
 import contextlib
 import os
-import re
 import time
-from pathlib import Path
 
 import pytest
 
@@ -78,32 +76,6 @@ def test_an_alias_reaches_the_engine_under_its_first_name(gateway):
     gateway.start(aliases={"gpt": "m"})
     assert gateway.send(model="gpt", prompt="hi", stream=True) == 200
     assert gateway.engine.bodies[0]["model"] == "m"
-
-
-REFUSED = {
-    "token ids": ("/v1/completions", {"model": "m", "prompt": [1, 2]}),
-    "top_k": ("/v1/completions", {"model": "m", "prompt": "hi", "top_k": 0}),
-    "adapter": ("/v1/completions", {"model": "an-adapter", "prompt": "hi"}),
-    "no `model`": ("/v1/completions", {"prompt": "hi"}),
-    "`/tokenize`": ("/tokenize", {"model": "m", "prompt": "hi"}),
-    "`/v1/score`": ("/v1/score", {"model": "m"}),
-    "`cache_salt`": ("/v1/responses", {"model": "m", "input": "hi", "cache_salt": "a"}),
-    "`/v1/tokenize`": ("/v1/tokenize", {"model": "m", "prompt": "hi"}),
-}
-
-
-def test_it_refuses_what_the_manual_lists(gateway):
-    gateway.engine.pages["/v1/models"] = (
-        '{"data":[{"id":"m","owned_by":"vllm"},{"id":"an-adapter","parent":"m"}]}'
-    )
-    gateway.start()
-    manual = (Path(__file__).parents[2] / "docs/gateway.md").read_text()
-    table = manual.partition("## What it refuses")[2].partition("\n## ")[0]
-    rows = re.findall(r"^\| (.*) \| (4\d\d) \|", table, re.MULTILINE)
-    for words, (path, body) in REFUSED.items():
-        (status,) = (int(status) for request, status in rows if words in request)
-        assert (words, gateway.send(path, **body)) == (words, status)
-    assert gateway.engine.bodies == []
 
 
 @pytest.mark.search

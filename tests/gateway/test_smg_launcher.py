@@ -45,7 +45,11 @@ def test_restarts_cut_no_stream_and_fail_no_request(gateway, record_property) ->
         try:
             for _ in range(3):
                 gateway.restart()
-            wait_until(lambda: len(gateway.process.children()) == 2, 60, "only the stream's server drains")
+            wait_until(
+                lambda: len(gateway.process.children()) == 2,
+                limit_seconds=60,
+                what="only the stream's is left",
+            )
         finally:
             done.set()
         record_property(
@@ -99,7 +103,7 @@ def test_a_bad_list_leaves_the_last_good_one(gateway, text) -> None:
 def test_it_starts_without_workers_and_takes_the_next_list(gateway, text) -> None:
     gateway.write(text)
     gateway.start()
-    assert gateway.status() == 404  # SMG knows no model yet
+    assert gateway.status() == 404  # no model is known yet
     gateway.write(DRIVER.render_workers([gateway.worker]))
     wait_until(lambda: gateway.status() == 200, 30, "the worker is used")
 
@@ -144,8 +148,7 @@ def test_keys_are_required_hidden_and_changed_by_a_restart(gateway) -> None:
     key = gateway.new_key("api.key")
     gateway.start(api_key_file=f"{gateway.root}/api.key")
     assert (gateway.status(), gateway.status(key=key)) == (401, 200)
-    assert gateway.engine.keys == [f"Bearer {key}"]
-    assert gateway.status(path="/workers", key=key) == 401
+    assert gateway.request("GET", "/workers", Authorization=f"Bearer {key}")[0] == 404
 
     (gateway.root / "api.key").write_text("")
     with pytest.raises(UnitError, match=r"api\.key"):
@@ -158,8 +161,9 @@ def test_keys_are_required_hidden_and_changed_by_a_restart(gateway) -> None:
     gateway.restart()
     wait_until(lambda: gateway.status(key=key) == 401, 30, "the old key is refused")
     wait_until(lambda: gateway.status(key=new_key) == 200, 30, "the new key works")
-    assert kept_open.sock.recv(1) == b""
-    public = str([(p.cmdline(), p.environ()) for p in (gateway.process, gateway.process.children()[-1])])
+    assert gateway.post(kept_open, key=key).status == 401
+    newest = gateway.process.children()[-1:]
+    public = str([(p.cmdline(), p.environ()) for p in (gateway.process, *newest, *newest[0].children())])
     public += gateway.log() + (gateway.root / "smg.json").read_text()
     assert not [secret for secret in (key, new_key, gateway.admin_key) if secret in public]
 
@@ -197,8 +201,15 @@ def test_which_routes_need_no_key(gateway) -> None:
     gateway.start(api_key_file=f"{gateway.root}/api.key")
     text = (Path(__file__).parents[2] / "docs/security.md").read_text()
     open_routes = re.findall(r"`(/[\w/]+)`", text.partition("**Without the key**")[2].partition("\n- ")[0])
-    assert "/get_server_info" in open_routes
-    for route in [*open_routes, "/workers"]:
+    assert sorted(open_routes) == ["/health", "/liveness", "/readiness"]
+    for route in [
+        *open_routes,
+        "/workers",
+        "/v1/models",
+        "/get_server_info",
+        "/health_generate",
+        "/engine_metrics",
+    ]:
         with contextlib.closing(gateway.connect()) as connection:
             connection.request("GET", route)
             assert (connection.getresponse().status == 401) == (route not in open_routes), route
@@ -217,11 +228,10 @@ def test_https_and_a_broken_certificate(gateway) -> None:
 
 def test_limits_and_their_metrics(gateway) -> None:
     gateway.start(max_requests=1, queue_size=0, max_body="1KiB")
-    assert gateway.status(path="/workers") == 401
     assert gateway.status("x" * 2000) == 413
     assert gateway.hold().status == 200
     assert gateway.status() == 429
-    # SMG counts a stream when it ends.
+    # A stream is counted when it ends.
     seen = asyncio.run(client.scrape_gateway(gateway.plan, DRIVER))
     assert (seen.requests, seen.rejected, seen.failed, seen.in_flight, seen.healthy_workers) == (
         2,

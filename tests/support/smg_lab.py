@@ -31,6 +31,7 @@ from tests.support.waiting import wait_until
 
 DRIVER = SmgDriver()
 END = b'data: {"choices":[{"text":"b","finish_reason":"stop"}]}\n\ndata: [DONE]\n\n'
+WHOLE = b'{"kv_transfer_params": {"from": "prefill"},  "own": 1.10}'
 
 
 class Engine(http.server.BaseHTTPRequestHandler):
@@ -50,15 +51,25 @@ class Engine(http.server.BaseHTTPRequestHandler):
         self.wfile.write(b'{"data":[{"id":"m","owned_by":"vllm"}]}')
 
     def do_POST(self) -> None:
-        body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        raw = self.rfile.read(int(self.headers["Content-Length"]))
+        self.server.requests.append((self.path, self.headers, raw))
+        body = json.loads(raw) if raw.startswith(b"{") else {}
         self.server.keys.append(self.headers["Authorization"])
         self.server.bodies.append(body)
         if body.get("prompt") == "crash":
+            return
+        if status := body.get("answer_with") or ("do_remote_decode" in str(body) and 200):
+            self.send_response(status)
+            self.send_header("Content-Type", "application/json")
+            self.end_headers()
+            self.wfile.write(WHOLE)
             return
         if body.get("prompt") == "slow":
             self.server.release.wait(100)
         self.send_response(200)
         self.send_header("Content-Type", "text/event-stream")
+        if body.get("prompt") == "break":
+            self.send_header("Content-Length", "1000")
         self.end_headers()
         self.wfile.write(b'data: {"choices":[{"text":"a"}]}\n\n')
         if body.get("prompt") == "hold":
@@ -81,7 +92,7 @@ class Gateway:
     def add_engine(self, name: str, **fields):
         engine = self.stack.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), Engine))
         engine.keys, engine.bodies, engine.release = [], [], threading.Event()
-        engine.health_seconds, engine.pages = 0, {}
+        engine.health_seconds, engine.pages, engine.requests = 0, {}, []
         threading.Thread(target=engine.serve_forever, args=(0.02,), daemon=True).start()
         self.stack.callback(engine.shutdown)
         self.stack.callback(engine.release.set)
@@ -148,8 +159,20 @@ class Gateway:
             response.read()
             return response.status
 
-    def hold(self):
-        return self.post(self.stack.enter_context(contextlib.closing(self.connect())), "hold")
+    def request(self, method: str, path: str, body: bytes | None = None, **headers):
+        """Returns the status, the headers and the body."""
+        with contextlib.closing(self.connect()) as connection:
+            connection.request(
+                method, path, body, {name.replace("_", "-"): text for name, text in headers.items()}
+            )
+            response = connection.getresponse()
+            return response.status, response.headers, response.read()
+
+    def request_lines(self) -> list[dict]:
+        return [json.loads(line) for line in self.log().splitlines() if line.startswith('{"time":')]
+
+    def hold(self, **options):
+        return self.post(self.stack.enter_context(contextlib.closing(self.connect())), "hold", **options)
 
     def restart(self) -> None:
         assert asyncio.run(restart_in_place(self.spec, self.process.pid))

@@ -10,11 +10,9 @@ from urllib.parse import urlsplit
 from tests.rollouts.layout import FIRST_PORT, model_path
 from tests.rollouts.world.runs import option_of
 
-FIRST_PLACEHOLDER_PORT = 40_000
 NO_CONNECTION = "no connection"
 MADE_UP_NAME = "made-up"
 SCANNER_PAUSE_TICKS = 3
-_ERROR_TYPES = {"400": "validation_error", "404": "no_workers"}
 
 
 class Clients:
@@ -59,17 +57,18 @@ class Clients:
         if gateway is None:
             return NO_CONNECTION
         if gateway.asks_for_key:
-            gateway.responses["401"] += 1
+            gateway.model_responses["", "401"] += 1
             return "401"
         workers = listed_workers(gateway)
         engines = [run for run in map(self._engine_at, workers) if run and served_name(run) == name]
-        has_placeholder = any(urlsplit(worker["url"]).port == placeholder_port(name) for worker in workers)
+        is_known = (
+            name in json.loads((gateway.host.directory / "state/gateway/relay.json").read_text())["models"]
+        )
         if engines:
             status = _ask_engine(engines[tick % len(engines)], name)
         else:
-            status = "503" if has_placeholder else "404"
-        gateway.responses[status] += 1
-        gateway.model_responses[name if engines or has_placeholder else "other", status] += 1
+            status = "503" if is_known else "404"
+        gateway.model_responses[name if engines or is_known else "", status] += 1
         return status
 
     def _engine_at(self, worker):
@@ -98,10 +97,6 @@ def served_name(run):
     return option_of(run.spec, "--served-name") or option_of(run.spec, "--model")
 
 
-def placeholder_port(name):
-    return FIRST_PLACEHOLDER_PORT + ord(name[-1])
-
-
 def listed_workers(gateway):
     return json.loads((gateway.host.directory / "state/gateway/workers.json").read_text())["workers"]
 
@@ -110,21 +105,13 @@ def start_counting(gateway):
     """Begins a new process of SMG, which reads its options."""
     options = json.loads(gateway.host.read_file(gateway.spec.argv[-1]))
     gateway.asks_for_key = bool(options["api_key_file"])
-    gateway.responses.clear()
     gateway.model_responses.clear()
 
 
 def gateway_metrics(gateway):
-    """Returns SMG's metrics. It counts no error for a model if the status is one that it retries."""
     lines = ["smg_admission_inflight 0"]
-    for status, count in gateway.responses.items():
-        lines.append(f'smg_http_responses_total{{path="/v1/completions",status_code="{status}"}} {count}')
     for (name, status), count in gateway.model_responses.items():
-        lines.append(f'smg_router_requests_total{{model="{name}",part="{status}"}} {count}')
-        if status == "200":
-            lines.append(f'smg_router_request_duration_seconds_count{{model="{name}"}} {count}')
-        elif error_type := _ERROR_TYPES.get(status):
-            lines.append(
-                f'smg_router_request_errors_total{{model="{name}",error_type="{error_type}"}} {count}'
-            )
+        lines.append(
+            f'smg_http_responses_total{{path="/v1/completions",status_code="{status}",model="{name}"}} {count}'
+        )
     return "\n".join(lines) + "\n"

@@ -3,15 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from urllib.parse import urlsplit
 
-from tests.rollouts.world.clients import (
-    FIRST_PLACEHOLDER_PORT,
-    gateway_metrics,
-    listed_workers,
-    placeholder_port,
-)
+from tests.rollouts.world.clients import gateway_metrics, listed_workers
 
 
 async def answer_request(run, path):
@@ -60,13 +54,6 @@ def _answer_as_gateway(run, path):
 
 def _passes_health_check(gateway_host, url):
     address = urlsplit(url)
-    if address.port >= FIRST_PLACEHOLDER_PORT:
-        return True
     hosts = gateway_host.world.hosts.values()
     host = next((host for host in hosts if host.address == address.hostname), gateway_host)
     return host.listener_on(address.port) is not None
-
-
-def open_placeholders(names):
-    """Returns the launcher's answer: a port for each model."""
-    return json.dumps({name: placeholder_port(name) for name in names}).encode()

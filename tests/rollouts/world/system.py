@@ -146,8 +146,6 @@ class SimulatedSystem:
         gateway = next((run for run in self._host.backend.running("gateway") if run.process.pid == pid), None)
         if gateway is None or not gateway.listens:
             raise ConnectionRefusedError
-        if purpose == "placeholders":
-            return servers.open_placeholders(request)
         start_counting(gateway)
         return b"ok"
 

@@ -1,6 +1,5 @@
 """A node's engines, its restart queue and the worker file. The gateway's answers are mocked."""
 
-import itertools
 import json
 from unittest import mock
 
@@ -227,54 +226,54 @@ async def test_reports_go_on_after_a_failure(lab, monkeypatch):
     assert tasks.repeated_failures() == []
 
 
-@pytest.fixture
-def launcher(lab, monkeypatch):
-    """The launcher's answers, on a node whose only model has no engine."""
-    answers = mock.AsyncMock(return_value=b'{"m": 1001}')
-    monkeypatch.setattr("kvtierd.gateway.placeholders.ask_main_process", answers)
-    monkeypatch.setattr("kvtierd.gateway.local.REPORT_SECONDS", 3600)
-    monkeypatch.setattr(gateway, "RETRY_SECONDS", 3600)
+def lose_all_engines(lab):
     plan = lab.node.plan.gateway
     workers = {unit: worker.model_copy(update={"served_name": "m"}) for unit, worker in plan.workers.items()}
     change_plan(lab.node, gateway=plan.model_copy(update={"workers": workers}))
     for unit in (A, B):
         lab.node.supervisor.show(unit, "backoff", run="2", pid=None)
-    return answers
-
-
-async def test_no_gateway_starts_with_the_ports_of_its_last_launcher(lab, launcher):
-    await lab.reach("out", "out")
-    await until(lambda: lab.written() == ["no-engine-1001"])
-    lab.node.supervisor.show(GATEWAY, "backoff", pid=None)
-    assert "ports of its last run" in lab.gateway.local.why_not_start()
     lab.gateway.run_round()
-    await until(lambda: lab.gateway.local.why_not_start() is None)
-    assert lab.written() == []
-
-    launcher.side_effect = [ConnectionRefusedError, ConnectionRefusedError, b'{"m": 1002}']
-    lab.node.supervisor.show(GATEWAY, "starting", run="2", pid=2)
-    lab.gateway.run_round()
-    await until(lab.written)
-    assert lab.written() == ["no-engine-1002"]
 
 
-@pytest.mark.parametrize("answer", [ConnectionRefusedError, BlockingIOError, TimeoutError, b"["])
-async def test_the_daemon_never_stands_in_for_a_launcher(lab, launcher, answer):
-    launcher.side_effect = itertools.repeat(answer)
-    lab.gateway.run_round()
-    await until(lambda: "a/1" not in lab.written())
-    assert lab.written() == []
+def told_to_relay(lab):
+    return json.loads(lab.file.with_name("relay.json").read_text())
 
 
-async def test_a_plugins_gateway_has_the_daemons_placeholders_from_its_start(lab, launcher):
+async def test_the_relay_is_told_of_a_model_without_an_engine(lab):
+    lose_all_engines(lab)
+    await until(lambda: not lab.written())
+    assert told_to_relay(lab)["models"] == ["m"]
+
+
+async def test_a_plugins_gateway_gets_a_placeholder_for_a_model_without_an_engine(lab):
     lab.node.plugins.gateways["other"] = SmgDriver()
     change_plan(lab.node, gateway=lab.node.plan.gateway.model_copy(update={"driver": "other"}))
-    lab.node.supervisor.show(GATEWAY, "backoff", pid=None)
-    lab.gateway.run_round()
+    lose_all_engines(lab)
     await until(lambda: "a/1" not in lab.written())
-    assert len(lab.written()) == 1
-    assert lab.gateway.local.why_not_start() is None
-    launcher.assert_not_called()
+    assert [name.rpartition("-")[0] for name in lab.written()] == ["no-engine"]
+
+
+async def test_the_relay_keeps_the_key_of_an_instance_while_the_file_has_that_of_the_next(lab, tmp_path):
+    (key_file := tmp_path / "a.key").write_text(first := "first-" * 4)
+    key_file.chmod(0o600)
+    set_settings(lab.node, engine=[{"name": "a", "plugin": "x", "model": "m", "api_key_file": str(key_file)}])
+    lab.node.supervisor.show(A, run="2")
+    await lab.reach("in", "in")
+    key_file.write_text(second := "second-" * 4)
+    await lab.gateway.refresh()
+    assert told_to_relay(lab)["engine_keys"] == {f"http://{A}:1": first, f"http://{B}:1": ""}
+    assert lab.file.with_name("relay.json").stat().st_mode & 0o777 == 0o600
+
+    lab.node.supervisor.show(A, run="3")
+    await lab.reach("in", "in")
+    assert told_to_relay(lab)["engine_keys"][f"http://{A}:1"] == second
+
+
+@pytest.mark.parametrize("key", [None, "", "a-key-" * 4])
+def test_a_report_carries_an_engines_key_and_does_not_show_it(key):
+    report = WorkerReport((EngineEntry(A, api_key=key),))
+    assert report_from_wire(report_to_wire(report)) == report
+    assert "a-key" not in repr(report)
 
 
 async def test_an_engine_with_a_port_for_each_rank_is_one_and_leaves_with_all(lab):

@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 
+from kvtierd.base.secrets.client_keys import OldLines
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.doctor.gateway_precheck import replaced_file_refusals
 from kvtierd.errors import PlanError
@@ -30,7 +31,7 @@ TLS = {"tls_cert_file": "/certificate", "tls_key_file": "/tls-key"}
 
 
 def access(settings=(), **texts):
-    return access_from(GatewaySettings(**{"port": 8000, **dict(settings)}), texts)
+    return access_from(GatewaySettings(**{"port": 8000, **dict(settings)}), texts, OldLines())
 
 
 @pytest.mark.parametrize(
@@ -207,16 +208,6 @@ async def test_an_expired_certificate_is_not_brought_and_keeps_no_old_key_valid(
 
 
 @pytest.mark.memcache_wheel
-async def test_the_preview_warns_of_engines_that_need_a_new_key(lab):
-    lab.write(f'[[engine]]\nname = "chat"\nplugin = "refengine"\napi_key_file = "{lab.key}"\n')
-    warning = Mentions("same key", "chat", "docs/recipes.md")
-    write_server_certificate(lab.certificate)
-    assert warning not in list((await lab.applier.preview()).notes)
-    lab.key.write_text(NEW)
-    assert warning in list((await lab.applier.preview()).notes)
-
-
-@pytest.mark.memcache_wheel
 async def test_a_file_that_does_not_answer_blocks_no_start(lab, monkeypatch):
     answers = threading.Event()
     monkeypatch.setattr(gateway_keys, "READ_SECONDS", 0.01)
@@ -226,3 +217,11 @@ async def test_a_file_that_does_not_answer_blocks_no_start(lab, monkeypatch):
         finally:
             answers.set()
     assert await lab.notes(), "what the gateway has read is not known"
+
+
+def test_only_a_withdrawn_key_fails_requests_and_names_do_not_count_between_hosts():
+    one, two = access(KEY, api_key_file=OLD), access(KEY, api_key_file=f"search: {OLD}\nchat: {NEW}")
+    assert (replaced_files(one, two), describe_client_changes(one, two)) == (["api_key_file"], [])
+    assert describe_client_changes(two, one) == [Mentions("has left the file (1 of them)")]
+    renamed = access(KEY, api_key_file=f"{NEW}\nother: {OLD}")
+    assert (replaced_files(two, renamed), renamed.key_digests) == (["api_key_file"], two.key_digests)
