@@ -180,6 +180,7 @@ bench-gain: setup  ## three engines behind the gateway with and without the pool
 	$(BIN)/python -m bench.pool_gain $(BENCH_ARGS)
 
 bench-gateway: setup  ## what the gateway adds to a request, and the cached tokens by routing policy, with and without the pool
+	$(BIN)/python -m bench.gateway_cost
 	$(BIN)/python -m bench.gateway
 
 bench-load: setup  ## what the load generator of kvtierctl bench carries on one core, and how exact it is
