@@ -104,6 +104,7 @@ def several(*connectors):
         (SYNCHRONOUS | PUSH, PREFILL, "ends-engine"),
         (SYNCHRONOUS | {"kv_connector": "MooncakeLayerwiseConnector"}, PREFILL, "ends-engine"),
         (SYNCHRONOUS | several(PULL, OFFLOADING), PREFILL, "ends-engine"),
+        (SYNCHRONOUS | several(several(PUSH)), PREFILL, "ends-engine"),
         (SYNCHRONOUS | OFFLOADING, {}, "ends-engine"),
     ],
 )

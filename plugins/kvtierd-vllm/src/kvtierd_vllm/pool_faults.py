@@ -21,7 +21,7 @@ from kvtierd.plugin_api import (
 from kvtierd_vllm.arguments import options_in_effect
 from kvtierd_vllm.forms import choose_form, parse_major_minor, predates_connector
 from kvtierd_vllm.schedulers import describe_deadlock
-from kvtierd_vllm.transfer import DEFAULT_CONNECTOR, OPTIONS_KEY, TransferOptions
+from kvtierd_vllm.transfer import DEFAULT_CONNECTOR, OPTIONS_KEY, TransferOptions, extra_config_of
 
 RECONNECT_KEYS: Final = {"ock.mmc.client.retry_milliseconds": "30000"}
 """Makes a call wait for a restarted endpoint, usually 2 to 4 s. Its error would end the engine, which costs minutes."""
@@ -91,8 +91,7 @@ def _operator_store_options(options: TransferOptions) -> list[TransferOptions]:
     stores = []
     for connector in options.named_connectors():
         if "Store" in str(connector.get("kv_connector")):
-            extra = connector.get("kv_connector_extra_config")
-            extra = extra if isinstance(extra, dict) else {}
+            extra = extra_config_of(connector)
             loads = {name: extra.get(name) is True for name in ("load_async", "use_layerwise")}
             stores.append(TransferOptions.model_validate(loads))
     return stores
@@ -142,8 +141,7 @@ def _has_early_copies(options: TransferOptions) -> bool:
     """Returns whether a connector beside the pool's may copy KV before its request ends."""
     for connector in options.named_connectors():
         name = connector.get("kv_connector") or DEFAULT_CONNECTOR
-        extra = connector.get("kv_connector_extra_config")
-        is_layerwise = isinstance(extra, dict) and extra.get("use_layerwise")
+        is_layerwise = extra_config_of(connector).get("use_layerwise")
         if name != "MultiConnector" and (str(name) not in _PULL_CONNECTORS or is_layerwise):
             return True
     return False

@@ -27,6 +27,8 @@ DEFAULT_CONNECTOR: Final = "MooncakeConnectorV1"  # between prefill and decode
 _DECODE_FIRST: Final = frozenset(
     {"MooncakeLayerwiseConnector", "MooncakePushConnector", "SfaRemoteD2HConnector"}
 )
+# These are the push connector if their own table has use_layerwise. The second name is the class of the first.
+_DECODE_FIRST_IF_LAYERWISE: Final = frozenset({"MooncakeConnectorV2", "MooncakeSFACompatibleConnector"})
 SIDES: Final = ("prefill", "decode")
 DIRECT_FIELDS: Final = (
     *("kv_connector_module_path", "engine_id", "kv_buffer_device", "kv_buffer_size"),
@@ -105,20 +107,33 @@ class TransferOptions(BaseModel):
     prefill_pp_layer_partition: str | None = None
 
     def named_connectors(self) -> list[dict[str, Any]]:
-        """Returns the connector beside the pool's, and its inner connectors if it is a MultiConnector.
+        """Returns the connector beside the pool's, and those within it, at any depth, if it is a MultiConnector.
 
         The list is never empty: if no connector is named, the first entry's ``kv_connector`` is ``None``.
         """
-        outer = self.model_dump(include={"kv_connector", "kv_connector_extra_config"})
-        inner = (self.kv_connector_extra_config or {}).get("connectors")
-        inner = inner if isinstance(inner, list) else []
-        return [outer, *(connector for connector in inner if isinstance(connector, dict))]
+        return _with_inner_connectors(self.model_dump(include={"kv_connector", "kv_connector_extra_config"}))
 
     def store_options(self) -> dict[str, Any]:
         """Returns the options that are set and belong to AscendStoreConnector."""
         # Every field that is not excluded here goes to the store, a newly added one too.
         others = {"kv_load_failure_policy", "hybrid", "kv_connector", "kv_connector_extra_config", "kv_port"}
         return self.model_dump(exclude_none=True, exclude={*others, *SIDES, *DIRECT_FIELDS})
+
+
+def extra_config_of(connector: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns the connector's own options; none if what the operator has written there is no table."""
+    extra = connector.get("kv_connector_extra_config")
+    return extra if isinstance(extra, dict) else {}
+
+
+def _with_inner_connectors(connector: dict[str, Any]) -> list[dict[str, Any]]:
+    found = [connector]
+    inner = extra_config_of(connector).get("connectors")
+    if isinstance(inner, list):
+        for each in inner:
+            if isinstance(each, dict):
+                found += _with_inner_connectors(each)
+    return found
 
 
 def read_options(table: object, remarks: Remarks) -> TransferOptions:
@@ -263,8 +278,17 @@ def role_of(connector: Mapping[str, Any]) -> str:
 
 def handover(context: EngineContext, options: TransferOptions) -> Handover:
     """Returns how a gateway passes a request from prefill to decode; "" for role "both" or a decode-first connector."""
-    names = {str(connector.get("kv_connector")) for connector in options.named_connectors()}
-    return "" if context.role == "both" or names & _DECODE_FIRST else "transfer-params"
+    if context.role == "both" or any(_is_decode_first(each) for each in options.named_connectors()):
+        return ""
+    return "transfer-params"
+
+
+def _is_decode_first(connector: Mapping[str, Any]) -> bool:
+    """Returns whether decode must get a request first. Asking its prefill engine to hand over would end that engine."""
+    name = str(connector.get("kv_connector"))
+    if name in _DECODE_FIRST_IF_LAYERWISE:
+        return bool(extra_config_of(connector).get("use_layerwise"))
+    return name in _DECODE_FIRST
 
 
 def without_store(rendered: str) -> str | None:
