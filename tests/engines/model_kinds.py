@@ -155,11 +155,11 @@ def write_vision_model(llama, directory):
 
 
 def write_adapter(seed, llama, directory):
-    """Writes a LoRA for the keys and values, so that its blocks differ from the Llama's."""
+    """Writes a LoRA whose blocks differ from the Llama's. SGLang would ignore one that leaves the queries alone."""
     import torch
     from safetensors.torch import load_file, save_file
 
-    targets = ("k_proj", "v_proj")
+    targets = ("q_proj", "k_proj", "v_proj")
     random = torch.Generator().manual_seed(seed)
     weights = {name: weight.float() for name, weight in load_file(llama / "model.safetensors").items()}
     factors = {}
