@@ -32,11 +32,12 @@ class GatewayClient(EngineClient):
         return super().ask(tokens, prompt=text, **fields)
 
 
-def _cut_to_one_rank(name, engine):
+def _cut_to_one_rank(name, engine, transfer):
     """Returns an engine of the example with one rank and a small L1."""
     node = _NODE_OF_ROLE[engine["role"]]
     args = {option: 1 for option in engine["args"] if option.endswith("-parallel-size")}
     args["kv-transfer"] = {"prefill": _ONE_RANK, "decode": _ONE_RANK, "kv_port": free_ports(1)[0]}
+    args["kv-transfer"] |= transfer
     args["num-gpu-blocks-override"] = L1_BLOCKS
     kept = {key: value for key, value in engine.items() if key not in _REPLACED_KEYS}
     settings = merge(kept, {"nodes": [node], "args": args})
@@ -45,10 +46,15 @@ def _cut_to_one_rank(name, engine):
 
 
 class VllmHandoverLab(ConnectorLab):
-    """As in the example, each node has all engines in its settings, and a gateway. ``gateways`` has those by node."""
+    """As in the example, each node has all engines in its settings, and a gateway. ``gateways`` has those by node.
 
-    def __init__(self, *settings):
-        wanted = [_cut_to_one_rank(name, engine) for name, engine in EXAMPLE["engine"].items()]
+    ``transfer`` is added to ``args.kv-transfer`` of both engines.
+    """
+
+    def __init__(self, *settings, transfer=None):
+        wanted = [
+            _cut_to_one_rank(name, engine, transfer or {}) for name, engine in EXAMPLE["engine"].items()
+        ]
         super().__init__(wanted, {"pool": _A2_POOL}, *settings)
         tables = {name: engine.node.read_settings()["engine"][name] for name, engine in self.engines.items()}
         fields = {"model": tables["decode"]["args"]["served-model-name"]}

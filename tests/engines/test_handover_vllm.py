@@ -18,13 +18,20 @@ from tests.support.waiting import wait_until
 
 WHOLE_BLOCKS = BLOCKS * BLOCK_TOKENS
 NOTICE_SECONDS = 20  # for the gateways to drop a lost engine, and for their failures to be scraped
+KEEPS_BLOCKS_FOR_DECODE = "Delaying free of"  # in the log of a prefill engine that was asked to hand over
+V2 = {"kv_connector": "MooncakeConnectorV2"}
+TRANSFER_OPTIONS = {
+    "v1": {},
+    "v2": V2,
+    "layerwise": V2 | {"kv_connector_extra_config": {"use_layerwise": True}},
+}
 
 pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
 
 
-@pytest.fixture(scope="module")
-def lab():
-    with VllmHandoverLab() as started:
+@pytest.fixture(scope="module", params=["v1", "v2"])
+def lab(request):
+    with VllmHandoverLab(transfer=TRANSFER_OPTIONS[request.param]) as started:
         yield started
 
 
@@ -93,6 +100,7 @@ def wait_until_served(lab):
 def test_decode_gets_each_prompt_from_prefill_and_a_second_prefill_comes_from_the_pool(lab, reference):
     tokens = new_prompt()
     assert ask_for_received_tokens(lab, reference, tokens) == {"prefill": 0, "decode": len(tokens)}
+    assert KEEPS_BLOCKS_FOR_DECODE in lab["prefill"].log()
 
     push_out_of_both_l1s(lab, reference)
 
@@ -233,3 +241,13 @@ def test_a_synchronous_load_that_fails_on_prefill_is_computed_and_handed_over(la
     assert not lab["prefill"].has_async_loads
 
     assert_failed_load_is_computed(lab, reference)
+
+
+@pytest.mark.parametrize("lab", ["layerwise"], indirect=True)
+def test_a_layerwise_prefill_engine_is_not_asked_to_hand_over(lab, reference):
+    """That would end an engine of 0.35. This version ignores the option, so it would hand over."""
+    assert lab.find_notes("gateway.no-handover")
+
+    assert ask_for_received_tokens(lab, reference, new_prompt()) == {"prefill": 0, "decode": 0}
+
+    assert KEEPS_BLOCKS_FOR_DECODE not in lab["prefill"].log()
