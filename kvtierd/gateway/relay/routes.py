@@ -16,6 +16,7 @@ INFERENCE_ROUTES: Final = GENERATING_ROUTES | FORM_ROUTES | {
     "/v1/embeddings", "/v2/embed", "/pooling", "/encode", "/classify", "/v1/classify",
     "/rerank", "/v1/rerank", "/v2/rerank", "/score", "/v1/score",
     "/tokenize", "/v1/tokenize", "/detokenize", "/v1/detokenize", "/v1/messages/count_tokens",
+    "/v1/chat/completions/batch", "/cohere/v2/chat", "/generative_scoring", "/v1/decisions", "/v1/systemone",
 }  # fmt: skip
 
 # With these, an engine connects to an address that the request names, or hands out the blocks of a prompt.
