@@ -16,6 +16,8 @@ from kvtierd.gateway.relay.config import Engine
 from kvtierd.gateway.relay.engines import CONNECT_ERRORS, ENGINE_ERRORS, Engines
 from kvtierd.gateway.relay.routes import (
     GENERATING_ROUTES,
+    RANK_FIELDS,
+    RANK_HEADERS,
     Fields,
     InferenceRequest,
     RefusalError,
@@ -110,7 +112,9 @@ class Exchange:
         body = make_engine_body(
             self._request, routed, model=self._engines.name_for(engine, self._request.model)
         )
-        headers = copy_headers(self._client.headers, _NOT_FOR_ENGINES)
+        # For SGLang, a client's header would outweigh the rank that SMG has chosen.
+        left_out = _NOT_FOR_ENGINES if RANK_FIELDS.isdisjoint(routed) else _NOT_FOR_ENGINES | RANK_HEADERS
+        headers = copy_headers(self._client.headers, left_out)
         headers[REQUEST_ID] = self._request_id
         query = self._client.rel_url.raw_query_string
         target = self._request.route + (f"?{query}" if query else "")

@@ -16,7 +16,13 @@ from kvtierd.base.secrets.client_keys import ClientKey, digest_key
 from kvtierd.gateway.relay.engines import ENGINE_ERRORS, MODELS_ROUTE, Engines
 from kvtierd.gateway.relay.exchange import REQUEST_ID, Answer, Exchange, answer_refusal
 from kvtierd.gateway.relay.request_log import LogEntry, RequestLog
-from kvtierd.gateway.relay.routes import INFERENCE_ROUTES, RefusalError, make_stand_in, parse_request
+from kvtierd.gateway.relay.routes import (
+    INFERENCE_ROUTES,
+    RefusalError,
+    make_stand_in,
+    parse_request,
+    refuse_handover_headers,
+)
 from kvtierd.gateway.relay.smg_process import SmgProcess
 from kvtierd.gateway.relay.smg_proxy import SmgProxy
 
@@ -150,6 +156,7 @@ class Front:
         raise _unknown_model()
 
     async def _infer(self, client: web.BaseRequest, entry: LogEntry) -> web.StreamResponse:
+        refuse_handover_headers(client.headers)
         with self._reserve_memory(client.content_length):
             body = await self._read_body(client)
             request = parse_request(client.path, body, is_disaggregated=self._is_disaggregated)

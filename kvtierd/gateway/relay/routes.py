@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
 CHAT: Final = "/v1/chat/completions"
@@ -23,7 +23,14 @@ INFERENCE_ROUTES: Final = GENERATING_ROUTES | FORM_ROUTES | {
 HANDOVER_FIELDS: Final = frozenset({
     "kv_transfer_params", "ec_transfer_params", "disagg_prefill_dp_rank", "decode_tp_size",
     "bootstrap_host", "bootstrap_port", "bootstrap_room", "bootstrap_pair_key",
+    "encoder_urls", "encoder_handoff", "need_wait_for_mm_inputs", "num_items_assigned", "kv_hints", "http_worker_ipc",
 })  # fmt: skip
+# SGLang can be set to take these in place of the fields.
+HANDOVER_HEADERS: Final = frozenset({
+    "x-override-bootstrap-host", "x-override-bootstrap-port", "x-override-bootstrap-room",
+    "x-override-disagg-prefill-dp-rank", "x-override-pd-prefill-received-ts",
+})  # fmt: skip
+RANK_HEADERS: Final = frozenset({"x-data-parallel-rank", "x-override-routed-dp-rank"})
 RANK_FIELDS: Final = frozenset({"data_parallel_rank", "routed_dp_rank"})
 _NESTED_OPTIONS: Final = ("vllm_xargs", "sampling_params")
 # In the order in which they come in the engine's prompt.
@@ -83,6 +90,12 @@ def parse_request(route: str, body: bytes, *, is_disaggregated: bool) -> Inferen
         message = "a decode engine has no log-probabilities of the prompt; leave logprob_start_len out"
         raise RefusalError(400, "prompt_logprobs", message)
     return InferenceRequest(route, body, fields)
+
+
+def refuse_handover_headers(names: Iterable[str]) -> None:
+    """Raises ``RefusalError`` if one of a client's headers would set a field of a handover."""
+    if found := HANDOVER_HEADERS.intersection(map(str.lower, names)):
+        raise RefusalError(400, "handover_field", f"only the gateway sets {min(found)}; leave it out")
 
 
 def make_stand_in(request: InferenceRequest, model: str, *, is_disaggregated: bool) -> tuple[str, bytes]:
