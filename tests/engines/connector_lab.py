@@ -27,7 +27,7 @@ import tomllib
 import urllib.request
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any
 
 from kvtierd.base.secrets.files import read_secret
 from kvtierd.control.v1 import control_pb2 as pb
@@ -123,7 +123,6 @@ class EngineClient:
     headers: dict[str, str] = dataclasses.field(default_factory=dict)
     fields: dict[str, Any] = dataclasses.field(default_factory=dict)
     timeout_seconds: float = REQUEST_SECONDS
-    vocabulary: ClassVar[range] = BYTE_TOKENS  # the tokens that ``ask`` can send
 
     def request(
         self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None

@@ -66,7 +66,7 @@ class Conversation:
         return self._ask(self._engines[2], self._blocks)
 
     def _ask(self, engine: EngineClient, blocks: int) -> Request:
-        tokens, began = prompt(self._seed, blocks, engine.vocabulary), time.monotonic()
+        tokens, began = prompt(self._seed, blocks), time.monotonic()
         try:
             answer, error = engine.ask(tokens), ""
         except RequestError as failure:

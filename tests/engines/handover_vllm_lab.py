@@ -3,11 +3,10 @@
 The engines hand KV over with vllm-ascend's connector and Mooncake's real transfer engine, over TCP.
 """
 
-import string
 from pathlib import Path
 
 from kvtierd.workload.demo import free_ports
-from tests.engines.connector_lab import BYTE_TOKENS, ConnectorLab, EngineClient, Wanted
+from tests.engines.connector_lab import ConnectorLab, EngineClient, Wanted
 from tests.support.gateway_lab import wait_for_workers
 from tests.support.nodes import from_toml, gateway_ports, merge
 
@@ -19,17 +18,6 @@ _NODE_OF_ROLE = {"prefill": "a", "decode": "b"}
 _REPLACED_KEYS = frozenset({"nodes", "model", "devices", "port", "runner", "image"})
 _A2_POOL = {"placement": "engine", "protocol": "device_rdma"}  # as the example is planned on its hosts
 _ONE_RANK = {"dp_size": 1, "tp_size": 1}
-_VISIBLE_CHARACTERS = sorted(string.digits + string.ascii_letters + string.punctuation)
-
-
-class GatewayClient(EngineClient):
-    """Sends prompts as text, since the gateway refuses tokens. The model's first tokens are ASCII's visible characters."""
-
-    vocabulary = BYTE_TOKENS[: len(_VISIBLE_CHARACTERS)]
-
-    def ask(self, tokens, **fields):
-        text = "".join(_VISIBLE_CHARACTERS[self.vocabulary.index(token)] for token in tokens)
-        return super().ask(tokens, prompt=text, **fields)
 
 
 def _cut_to_one_rank(name, engine, transfer):
@@ -62,7 +50,7 @@ class VllmHandoverLab(ConnectorLab):
         for name, node in self.cluster.nodes.items():
             ports = gateway_ports()
             node.configure({"engine": tables, "gateway": EXAMPLE["gateway"] | ports})
-            self.gateways[name] = GatewayClient(
+            self.gateways[name] = EngineClient(
                 f"gateway on {name}", "async", self["decode"].model, ports["port"], fields=fields
             )
 

@@ -80,7 +80,5 @@ def test_it_gets_ready_is_watched_and_serves(tmp_path, settings, probed, wrong_t
         assert log.read_text().count(f"POST {unit['talk']['generation']['path']} ") == wrong_tries
 
         assert f"it answers at {probed};" in kvtierctl(node, "verify", unit["name"])
-        # SMG cannot read the answer of vLLM's reranker.
-        url = node.engines[unit["name"]] if settings is vllm_reranker else node.url
-        assert len(post(url + path, body | {"model": "tiny"})[field]) == 1
+        assert len(post(node.url + path, body | {"model": "tiny"})[field]) == 1
         assert list(node.status().problems) == []

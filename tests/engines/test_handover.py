@@ -18,6 +18,7 @@ from tests.support.demo_node import kvtierctl
 from tests.support.waiting import wait_until
 
 WHOLE_BLOCKS = BLOCKS * BLOCK_TOKENS
+DIALOGUE = [{"role": "user", "content": "Which river is the longest?"}]
 
 pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
 
@@ -66,6 +67,22 @@ def test_the_four_steps_of_the_guide(lab, reference):
     lab["prefill"].empty_own_tiers()
     assert ask_for_tiers() == ((0, 0), WHOLE_BLOCKS)
     assert ask_for_tiers() == ((WHOLE_BLOCKS, 0), 0)
+
+
+@pytest.mark.parametrize(
+    ("path", "fields", "count_field", "count"),
+    [
+        ("/v1/chat/completions", {"messages": DIALOGUE, "max_tokens": 4}, "completion_tokens", 4),
+        ("/v1/completions", {"prompt": ["One", "Two"], "max_tokens": 4}, "completion_tokens", 8),
+        ("/v1/messages", {"messages": DIALOGUE, "max_tokens": 4}, "output_tokens", 4),
+        ("/v1/responses", {"input": DIALOGUE, "max_output_tokens": 4}, "output_tokens", 4),
+    ],
+    ids=["chat", "two-prompts", "messages", "responses"],
+)
+def test_each_api_is_handed_over(lab, path, fields, count_field, count):
+    """A decode engine of SGLang answers no request without a handover."""
+    answer = lab.gateway.request("POST", path, {"model": MODEL_NAME, "temperature": 0, **fields})
+    assert json.loads(answer)["usage"][count_field] == count
 
 
 def test_verify_proves_the_pool_and_the_handover_with_its_defaults(lab):

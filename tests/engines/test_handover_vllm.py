@@ -12,7 +12,7 @@ from kvtierd_vllm.metrics import read_metrics
 
 from tests.engines.connector_lab import BLOCK_TOKENS, POLL_SECONDS, READY_SECONDS, RequestError, prompt
 from tests.engines.connector_load import BLOCKS, Load, ask_right
-from tests.engines.handover_vllm_lab import L1_BLOCKS, GatewayClient, VllmHandoverLab
+from tests.engines.handover_vllm_lab import L1_BLOCKS, VllmHandoverLab
 from tests.support.demo_node import kvtierctl
 from tests.support.waiting import wait_until
 
@@ -36,7 +36,7 @@ def lab(request):
 
 
 def new_prompt(blocks=BLOCKS):
-    return prompt(uuid.uuid4().hex, blocks, GatewayClient.vocabulary)
+    return prompt(uuid.uuid4().hex, blocks)
 
 
 def count_received_tokens(engine):
@@ -117,17 +117,27 @@ def test_an_asynchronous_load_that_fails_on_prefill_is_computed_and_handed_over(
     assert_failed_load_is_computed(lab, reference)
 
 
-def test_a_streamed_chat_is_handed_over_too(lab):
+@pytest.mark.parametrize(
+    ("path", "prompt_field", "limit_field", "last_event"),
+    [
+        ("/v1/chat/completions", "messages", "max_tokens", b'"finish_reason":"'),
+        ("/v1/messages", "messages", "max_tokens", b"event: message_stop"),
+        ("/v1/responses", "input", "max_output_tokens", b'"output_tokens":'),
+    ],
+    ids=["chat", "messages", "responses"],
+)
+def test_a_streamed_dialogue_is_handed_over_too(lab, path, prompt_field, limit_field, last_event):
     gateway, text = lab.gateways["b"], uuid.uuid4().hex * 8
     body = {
         **gateway.fields,
-        "messages": [{"role": "user", "content": text}],
-        "max_tokens": 4,
+        prompt_field: [{"role": "user", "content": text}],
+        limit_field: 4,
+        "temperature": 0,
         "stream": True,
     }
     before = count_received_tokens(lab["decode"])
 
-    assert b'"finish_reason":"' in gateway.request("POST", "/v1/chat/completions", body)
+    assert last_event in gateway.request("POST", path, body)
 
     assert count_received_tokens(lab["decode"]) - before > len(text)
 
