@@ -8,6 +8,7 @@ import contextlib
 import dataclasses
 import http.client
 import json
+import re
 import shutil
 from collections.abc import Callable
 
@@ -37,8 +38,8 @@ CHAT_TEMPLATE = (
     "{% for m in messages %}{{ m['role'] }}: {{ m['content'] }}\n{% endfor %}"
 )
 # Ids and times. An event's number depends on how many tokens the engine has put into each event before it.
-VARYING_FIELDS = frozenset(
-    {"id", "item_id", "request_id", "created", "created_at", "completed_at", "sequence_number"}
+VARYING_FIELD = re.compile(
+    r"(item_|request_)?id|created|\w+_(at|ts|time|latency)|decode_throughput|sequence_number"
 )
 
 pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
@@ -183,21 +184,20 @@ def media_type_of(headers):
     return headers["Content-Type"].partition(";")[0]
 
 
-def by_hand(path, body=None, *, model=None, status=200):
-    """Returns a POST of this body, or a GET. Bytes are sent as they are."""
-
+def by_hand(path, body, *, model=None, status=200, more_headers=None):
     def send(url):
-        content = body if body is None or isinstance(body, bytes) else json.dumps(body)
-        headers = {"Content-Type": "application/json", "Authorization": f"Bearer {KEY}"}
+        headers = {"Content-Type": "application/json", "Authorization": f"Bearer {KEY}"} | (
+            more_headers or {}
+        )
         connection = http.client.HTTPConnection(url.removeprefix("http://"), timeout=REQUEST_SECONDS)
         with contextlib.closing(connection):
-            connection.request("GET" if body is None else "POST", path, content, headers)
+            connection.request("POST", path, json.dumps(body), headers)
             response = connection.getresponse()
             text = response.read().decode()
         media_type = media_type_of(response.headers)
         if media_type != "text/event-stream":
             return Reply(response.status, media_type, json.loads(text))
-        lines = [line for line in text.split("\n") if line and not line.endswith(("_delta", ".delta"))]
+        lines = [line for line in text.split("\n") if line not in {"", "event: content_block_delta"}]
         return Reply(response.status, media_type, join_stream(map(read_event, lines)))
 
     return Case(send, model or body["model"], status)
@@ -258,6 +258,8 @@ SCHEMA = {
 TOOL = {"type": "function", "function": {"name": "measure", "parameters": SCHEMA}}
 NO_THINKING = {"chat_template_kwargs": {"enable_thinking": False}}
 RERANKING = {"model": "rerank", "query": QUESTION, "documents": DOCUMENTS}
+GENERATION = {"text": QUESTION, "sampling_params": {"max_new_tokens": 8, "temperature": 0}}
+SCORING = {"query": QUESTION, "items": DOCUMENTS, "label_token_ids": TOKEN_IDS[:2]}
 
 
 def chat(**fields):
@@ -340,6 +342,7 @@ VLLM_CASES = COMMON_CASES | {
     "chat-choice": chat(extra_body={"structured_outputs": {"choice": ["Nile", "Amazon"]}}),
     "chat-token-ids-back": chat(extra_body={"return_token_ids": True, "min_tokens": 0, "cache_salt": "a"}),
     "chat-batch": by_hand("/v1/chat/completions/batch", {"model": "chat", "messages": [DIALOGUE], **GREEDY}),
+    "generative-score": by_hand("/generative_scoring", SCORING | {"model": "chat"}),
     "completion-top-k-0": complete(temperature=1, seed=1, extra_body={"top_k": 0}),
     "completion-truncated": complete(prompt=LONG_TEXT, extra_body={"truncate_prompt_tokens": 8}),
     "completion-only-the-prompt": complete(max_tokens=0, echo=True, logprobs=1),
@@ -377,10 +380,17 @@ SGLANG_CASES = COMMON_CASES | {
     "detokenize-v1": by_hand("/v1/detokenize", {"model": "chat", "tokens": TOKEN_IDS}),
     "model": by_openai("models.retrieve", model="chat"),
     "rerank-without-documents": by_hand("/v1/rerank", RERANKING | {"return_documents": False}),
-    "score": by_hand(
-        "/v1/score",
-        {"model": "rerank", "query": QUESTION, "items": DOCUMENTS, "label_token_ids": TOKEN_IDS[:2]},
+    "score": by_hand("/v1/score", SCORING | {"model": "rerank"}),
+    "generate": by_hand("/generate", GENERATION | {"model": "chat"}),
+    "decision": by_hand(
+        "/v1/decisions",
+        {
+            "model": "chat",
+            "input": DOCUMENTS[0],
+            "questions": [{"id": "a", "type": "yes_no", "question": "Is it a river?"}],
+        },
     ),
+    "encode": by_hand("/encode", {"model": "embed", "text": QUESTION}),
 }
 
 # For a gateway with one model.
@@ -391,6 +401,10 @@ COMMON_NAMELESS_CASES = {
     ),
     "tokenize": by_hand("/tokenize", {"prompt": QUESTION}, model="chat"),
     "detokenize": by_hand("/detokenize", {"tokens": TOKEN_IDS}, model="chat"),
+}
+SGLANG_NAMELESS_CASES = COMMON_NAMELESS_CASES | {
+    "generate": by_hand("/generate", GENERATION, model="chat"),
+    "score": by_hand("/v1/score", SCORING, model="chat"),
 }
 
 
@@ -403,7 +417,7 @@ def flatten(value, place="body"):
         return {place: value}
     leaves = {}
     for key, item in value.items() if isinstance(value, dict) else enumerate(value):
-        if key in VARYING_FIELDS:
+        if VARYING_FIELD.fullmatch(str(key)):
             leaves[f"{place}.{key}"] = type(item).__name__
         else:
             leaves |= flatten(item, f"{place}.{key}")
@@ -458,9 +472,19 @@ def assert_equal_lists_of_models(node):
     assert flatten(relayed) == flatten(direct)
 
 
-def assert_nameless_requests_get_equal_answers(node):
+def assert_only_the_engine_takes(node, case, status, code):
+    direct = case.send(engine_url(node, case.model))
+    assert direct.status == case.status, f"the engine itself answers {direct}"
+
+    refusal = case.send(node.url)
+
+    assert refusal.status == status, refusal
+    assert refusal.body["error"]["code"] == code
+
+
+def assert_nameless_requests_get_equal_answers(node, cases):
     keep_only_the_chat_engine(node)
-    for case in COMMON_NAMELESS_CASES.values():
+    for case in cases.values():
         assert_equal_answers(node, case)
 
 
@@ -494,9 +518,17 @@ class TestVllm:
         replies = [VLLM_CASES[each].send(url) for each in (name, without_its_field)]
         assert f"reply.body.{place}" in find_differences(*replies)
 
+    @pytest.mark.parametrize("field", ["kv_transfer_params", "ec_transfer_params"])
+    def test_no_client_sets_a_field_of_a_handover(self, node, field):
+        assert_only_the_engine_takes(node, chat(extra_body={field: {}}), 400, "handover_field")
+
+    def test_a_route_that_is_not_listed_does_not_pass(self, node):
+        case = by_hand("/invocations", {"model": "chat", "messages": DIALOGUE, **GREEDY})
+        assert_only_the_engine_takes(node, case, 404, "route_not_found")
+
     def test_a_request_needs_no_model_if_there_is_only_one(self, node):
         """It comes last, since it removes two engines."""
-        assert_nameless_requests_get_equal_answers(node)
+        assert_nameless_requests_get_equal_answers(node, COMMON_NAMELESS_CASES)
 
 
 class TestSglang:
@@ -526,6 +558,23 @@ class TestSglang:
         replies = [SGLANG_CASES[each].send(url) for each in (name, without_its_field)]
         assert f"reply.body.{place}" in find_differences(*replies)
 
+    @pytest.mark.parametrize(
+        ("fields", "headers"),
+        [
+            ({"bootstrap_room": 1}, {}),
+            ({"encoder_urls": []}, {}),
+            ({"need_wait_for_mm_inputs": False}, {}),
+            ({}, {"X-Override-Bootstrap-Room": "1"}),
+        ],
+    )
+    def test_no_client_sets_a_field_of_a_handover(self, node, fields, headers):
+        case = by_hand("/generate", GENERATION | fields | {"model": "chat"}, more_headers=headers)
+        assert_only_the_engine_takes(node, case, 400, "handover_field")
+
+    def test_a_route_that_is_not_listed_does_not_pass(self, node):
+        case = by_hand("/invocations", {"model": "chat", "messages": DIALOGUE, **GREEDY})
+        assert_only_the_engine_takes(node, case, 404, "route_not_found")
+
     def test_a_request_needs_no_model_if_there_is_only_one(self, node):
         """It comes last, since it removes two engines."""
-        assert_nameless_requests_get_equal_answers(node)
+        assert_nameless_requests_get_equal_answers(node, SGLANG_NAMELESS_CASES)
