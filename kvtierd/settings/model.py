@@ -101,6 +101,15 @@ class PoolSettings(Section):
     holders: int = Field(
         1, ge=1, le=16, description="number of pool holder processes (placement standalone)", examples=[1]
     )
+    reserved_ranks: int = Field(
+        0,
+        ge=0,
+        le=1024,
+        description="ranks whose share of dram is kept for an engine that runs without the pool for a while (placement"
+        " engine); bench compare sets it",
+        examples=[8],
+        exclude_if=lambda value: not value,
+    )
     protocol: Literal[
         "auto",
         "device_rdma",

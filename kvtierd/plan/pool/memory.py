@@ -64,8 +64,10 @@ def plan_pool(
     placement = defaults.placement if pool.placement == "auto" else pool.placement
     step_bytes = alignment_bytes(protocol, a3=series == "A3")
     # A provider is a rank that gives memory to the pool. A client only uses the pool.
-    providers = pool.holders if placement == "standalone" else engine_ranks
-    is_unused_here = engine_ranks == 0 and spare_ranks > 0
+    reserved_ranks = _note_reserved_ranks(pool, placement, remarks)
+    providers = pool.holders if placement == "standalone" else engine_ranks + reserved_ranks
+    spare_ranks = max(0, spare_ranks - reserved_ranks)
+    is_unused_here = engine_ranks + reserved_ranks == 0 and spare_ranks > 0
     if is_unused_here and providers and nodes == 1:
         remarks.note("pool.unused", "no engine uses the pool; remove [pool] to free its memory")
     if providers == 0:
@@ -136,6 +138,22 @@ def plan_pool(
         world_size=world_size,
         max_rank_bytes=max_rank_bytes,
     )
+
+
+def _note_reserved_ranks(pool: PoolSettings, placement: str, remarks: Remarks) -> int:
+    """Returns the number of absent ranks that count as providers, and adds a note if the settings reserve any."""
+    if not pool.reserved_ranks:
+        return 0
+    if placement == "standalone":
+        remarks.note(
+            "pool.reserved-ranks", "[pool] reserved_ranks has no effect, since pool holders hold the pool"
+        )
+        return 0
+    remarks.note(
+        "pool.reserved-ranks",
+        f"the pool lacks the memory of {pluralize(pool.reserved_ranks, 'rank')} while [pool] reserved_ranks is set",
+    )
+    return pool.reserved_ranks
 
 
 class PlannedHolder(NamedTuple):

@@ -94,3 +94,26 @@ def test_a_version_without_the_connector_cannot_be_given_it():
 def test_a_pool_that_such_engines_would_have_to_hold_is_refused():
     (refusal,) = plan(one_engine(VLLM, version="0.11.0"), host("a2-8cards"), DRIVERS).refusals
     assert (refusal.code, refusal.hint.startswith("remove [pool]")) == ("pool.no-provider", True)
+
+
+@pytest.mark.parametrize(
+    "others", [[], [engine(name="other", plugin=VLLM, model="/m", devices=[2], port=8200)]]
+)
+def test_reserved_ranks_keep_the_pool_of_an_engine_without_l3(others):
+    def plan_with(args, **pool):
+        engines = [engine(plugin=VLLM, model="/m", args={"tensor-parallel-size": 2, **args}), *others]
+        return plan(configured(pool={"dram": "192GiB", **pool}, engine=engines), host("a2-8cards"), DRIVERS)
+
+    before = plan_with({})
+    without_l3 = plan_with({"l3": "off"}, reserved_ranks=2)
+    assert not without_l3.refusals
+    assert without_l3.pool.model_dump(exclude={"shares"}) == before.pool.model_dump(exclude={"shares"})
+    assert without_l3.hugepages == before.hugepages
+    assert [unit.id for unit in without_l3.units if unit not in before.units] == ["kvtier-engine-e"]
+    assert "pool.reserved-ranks" in {note.code for note in without_l3.notes}
+
+
+def test_reserved_ranks_leave_pool_holders_alone():
+    made = plan(configured(pool={"dram": "192GiB", "reserved_ranks": 2}), host("a3-16dies"), DRIVERS)
+    assert made.pool.providers == 1
+    assert "no effect" in {note.code: note.message for note in made.notes}["pool.reserved-ranks"]
