@@ -70,7 +70,8 @@ def status(
     hit_tokens, hit_rate}]; nodes [{name, role, voter, witness, this_node, version, state ("ok", "problems", "no-answer",
     "maintenance"), engines_ready, engines_planned, pool_bytes, planned_pool_bytes, problems, problem_records, notes,
     stopped (on purpose), maintenance {by, since, reason, text}}];
-    notes (where the engines of one model differ); emulated.
+    notes (where the engines of one model differ, and of evictions); pool_evicted_keys (from DRAM, since the master's
+    kvtierd started), pool_evicted_keys_age_seconds; emulated.
     """
     if cluster and node is not None:
         raise UsageError("--cluster means every node, but --node names one", hint="leave out one of the two")

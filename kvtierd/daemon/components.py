@@ -12,6 +12,7 @@ from kvtierd.daemon.component_table import CloseStage, Component, Topic
 from kvtierd.daemon.wiring import Wiring
 from kvtierd.engines.hazards import describe_running_hazards
 from kvtierd.engines.patches import describe_missing_patches
+from kvtierd.observe.evictions import eviction_notes, pool_evictions
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 
@@ -319,7 +320,13 @@ def _components_without_steps(parts: Wiring) -> list[Component]:
         Component(name="unconfirmed-loads", cancel=parts.healer.unconfirmed.job.cancel),
         Component(name="replaced-weights", cancel=parts.healer.replaced.job.cancel),
         Component(name="cluster-status", cancel=parts.cluster_status.job.cancel),
-        Component(name="observer", close=parts.observer.close, close_stage=CloseStage.OBSERVER),
+        Component(
+            name="observer",
+            topic=Topic.POOL,
+            notes=lambda: eviction_notes(pool_evictions(parts.observer.build_snapshot())),
+            close=parts.observer.close,
+            close_stage=CloseStage.OBSERVER,
+        ),
         Component(name="curve", close=parts.curve.job.close, close_stage=CloseStage.OBSERVER),
         Component(name="generation-proof", close=parts.proof.close, close_stage=CloseStage.WATCHES),
         Component(

@@ -294,6 +294,7 @@ class _PoolSamples:
         self._last_snapshot: PoolSnapshot | None = None
         self._ssd = SsdSamples()
         self._failures = _AllocationFailures(None)
+        self._evicted_at_seconds: float | None = None
 
     def record_sample(
         self, sample: PoolSample, now_seconds: float, problems: list[str]
@@ -319,11 +320,13 @@ class _PoolSamples:
             # Samples repeat the latest scrape, which must be counted only once.
             if sample.metrics_at_seconds != self._counters.at_seconds:
                 self._flagged += len(metrics.problems)
-                self._counters.record_sample(
+                increase = self._counters.record_sample(
                     sample.metrics_at_seconds,
                     sample.instance,
                     self._failures.correct_counters(metrics.counters, sample.log),
                 )
+                if increase.get("evicted_keys", 0) > 0:
+                    self._evicted_at_seconds = sample.metrics_at_seconds
             problems += [f"MetaService: {problem}" for problem in metrics.problems]
         problems += [f"MetaService: {flag}" for flag in self._counters.flags]
         answers = [a for a in (sample.state_at_seconds, sample.metrics_at_seconds) if a is not None]
@@ -377,6 +380,7 @@ class _PoolSamples:
             log_errors=dict(sample.log.errors) if sample.log is not None else {},
             told_thresholds=sample.log.thresholds if sample.log is not None else None,
             log_evictions=sample.log.evictions if sample.log is not None else None,
+            evicted_at_seconds=self._evicted_at_seconds,
             metrics_at_seconds=sample.metrics_at_seconds,
             problem=sample.metrics_problem,
             flagged=self._flagged + self._counters.flagged,

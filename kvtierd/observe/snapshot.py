@@ -151,6 +151,7 @@ class PoolSnapshot:
         totals: By the names in ``meta_metrics.COUNTERS``.
         log_errors: Error lines by ``meta_log.ERROR_KINDS``; empty if the log is not followed.
         log_evictions: Eviction lines; ``None`` if the log is not followed.
+        evicted_at_seconds: Time of the last scrape at which the count of evicted keys had risen.
         told_thresholds: High and low threshold of the last hot reload that it logged.
         metrics_at_seconds: Time of this instance's last scrape.
         problem: Why the scrape fails, or "".
@@ -176,6 +177,7 @@ class PoolSnapshot:
     problem: str = ""
     flagged: int = 0
     ssd: SsdSnapshot | None = None
+    evicted_at_seconds: float | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -764,6 +764,8 @@ def validate_summary(wire: pb.NodeSummary) -> pb.NodeSummary:
     for tier in validate_count("tiers", wire.tiers, MAX_TIERS):
         if max(tier.query_tokens, tier.hit_tokens) > MAX_TOKENS:
             raise malformed_error("an impossible number of tokens")
+    validate_seconds("an age of the evictions", wire.evictions.age_seconds)
+    validate_seconds("an age of the last eviction", wire.evictions.last_seconds_ago)
     validate_traffic(wire.gateway_traffic)
     validate_traffic(wire.engine_traffic)
     return wire

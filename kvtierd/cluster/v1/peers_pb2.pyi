@@ -642,7 +642,18 @@ class HelloReply(_message.Message):
     def __init__(self, facts: _Optional[_Union[NodeFacts, _Mapping]] = ..., view: _Optional[_Union[View, _Mapping]] = ..., received_unix_seconds: _Optional[float] = ..., sent_unix_seconds: _Optional[float] = ..., summary: _Optional[_Union[NodeSummary, _Mapping]] = ...) -> None: ...
 
 class NodeSummary(_message.Message):
-    __slots__ = ("engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes", "tiers", "problems", "problem_lines", "notes", "stopped", "engines", "emulated", "gateway_traffic", "engine_traffic")
+    __slots__ = ("engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes", "tiers", "problems", "problem_lines", "notes", "stopped", "engines", "emulated", "gateway_traffic", "engine_traffic", "evictions")
+    class Evictions(_message.Message):
+        __slots__ = ("keys", "age_seconds", "last_seconds_ago", "has_ssd")
+        KEYS_FIELD_NUMBER: _ClassVar[int]
+        AGE_SECONDS_FIELD_NUMBER: _ClassVar[int]
+        LAST_SECONDS_AGO_FIELD_NUMBER: _ClassVar[int]
+        HAS_SSD_FIELD_NUMBER: _ClassVar[int]
+        keys: int
+        age_seconds: float
+        last_seconds_ago: float
+        has_ssd: bool
+        def __init__(self, keys: _Optional[int] = ..., age_seconds: _Optional[float] = ..., last_seconds_ago: _Optional[float] = ..., has_ssd: _Optional[bool] = ...) -> None: ...
     class Problem(_message.Message):
         __slots__ = ("code", "message", "cause", "hint", "unit", "subject", "is_cluster_wide")
         CODE_FIELD_NUMBER: _ClassVar[int]
@@ -712,6 +723,7 @@ class NodeSummary(_message.Message):
     EMULATED_FIELD_NUMBER: _ClassVar[int]
     GATEWAY_TRAFFIC_FIELD_NUMBER: _ClassVar[int]
     ENGINE_TRAFFIC_FIELD_NUMBER: _ClassVar[int]
+    EVICTIONS_FIELD_NUMBER: _ClassVar[int]
     engines_ready: int
     engines_planned: int
     pool_bytes: int
@@ -725,7 +737,8 @@ class NodeSummary(_message.Message):
     emulated: bool
     gateway_traffic: Traffic
     engine_traffic: Traffic
-    def __init__(self, engines_ready: _Optional[int] = ..., engines_planned: _Optional[int] = ..., pool_bytes: _Optional[int] = ..., planned_pool_bytes: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[NodeSummary.TierCounts, _Mapping]]] = ..., problems: _Optional[_Iterable[_Union[NodeSummary.Problem, _Mapping]]] = ..., problem_lines: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., stopped: _Optional[bool] = ..., engines: _Optional[_Iterable[_Union[NodeSummary.RunningEngine, _Mapping]]] = ..., emulated: _Optional[bool] = ..., gateway_traffic: _Optional[_Union[Traffic, _Mapping]] = ..., engine_traffic: _Optional[_Union[Traffic, _Mapping]] = ...) -> None: ...
+    evictions: NodeSummary.Evictions
+    def __init__(self, engines_ready: _Optional[int] = ..., engines_planned: _Optional[int] = ..., pool_bytes: _Optional[int] = ..., planned_pool_bytes: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[NodeSummary.TierCounts, _Mapping]]] = ..., problems: _Optional[_Iterable[_Union[NodeSummary.Problem, _Mapping]]] = ..., problem_lines: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., stopped: _Optional[bool] = ..., engines: _Optional[_Iterable[_Union[NodeSummary.RunningEngine, _Mapping]]] = ..., emulated: _Optional[bool] = ..., gateway_traffic: _Optional[_Union[Traffic, _Mapping]] = ..., engine_traffic: _Optional[_Union[Traffic, _Mapping]] = ..., evictions: _Optional[_Union[NodeSummary.Evictions, _Mapping]] = ...) -> None: ...
 
 class TakeOverRequest(_message.Message):
     __slots__ = ("cluster", "sender", "epoch")

@@ -306,7 +306,7 @@ class ClusterTier(_message.Message):
     def __init__(self, name: _Optional[str] = ..., query_tokens: _Optional[int] = ..., hit_tokens: _Optional[int] = ..., hit_rate: _Optional[float] = ...) -> None: ...
 
 class ClusterStatusReply(_message.Message):
-    __slots__ = ("cluster", "mode", "master", "epoch", "nodes", "tiers", "pool_capacity_bytes", "pool_used_bytes", "at", "notes", "emulated", "models")
+    __slots__ = ("cluster", "mode", "master", "epoch", "nodes", "tiers", "pool_capacity_bytes", "pool_used_bytes", "at", "notes", "emulated", "models", "pool_evicted_keys", "pool_evicted_keys_age_seconds")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     MASTER_FIELD_NUMBER: _ClassVar[int]
@@ -319,6 +319,8 @@ class ClusterStatusReply(_message.Message):
     NOTES_FIELD_NUMBER: _ClassVar[int]
     EMULATED_FIELD_NUMBER: _ClassVar[int]
     MODELS_FIELD_NUMBER: _ClassVar[int]
+    POOL_EVICTED_KEYS_FIELD_NUMBER: _ClassVar[int]
+    POOL_EVICTED_KEYS_AGE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     mode: str
     master: str
@@ -331,7 +333,9 @@ class ClusterStatusReply(_message.Message):
     notes: _containers.RepeatedScalarFieldContainer[str]
     emulated: bool
     models: _containers.RepeatedCompositeFieldContainer[ModelTraffic]
-    def __init__(self, cluster: _Optional[str] = ..., mode: _Optional[str] = ..., master: _Optional[str] = ..., epoch: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[ClusterTier, _Mapping]]] = ..., pool_capacity_bytes: _Optional[int] = ..., pool_used_bytes: _Optional[int] = ..., at: _Optional[float] = ..., notes: _Optional[_Iterable[str]] = ..., emulated: _Optional[bool] = ..., models: _Optional[_Iterable[_Union[ModelTraffic, _Mapping]]] = ...) -> None: ...
+    pool_evicted_keys: int
+    pool_evicted_keys_age_seconds: float
+    def __init__(self, cluster: _Optional[str] = ..., mode: _Optional[str] = ..., master: _Optional[str] = ..., epoch: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[ClusterTier, _Mapping]]] = ..., pool_capacity_bytes: _Optional[int] = ..., pool_used_bytes: _Optional[int] = ..., at: _Optional[float] = ..., notes: _Optional[_Iterable[str]] = ..., emulated: _Optional[bool] = ..., models: _Optional[_Iterable[_Union[ModelTraffic, _Mapping]]] = ..., pool_evicted_keys: _Optional[int] = ..., pool_evicted_keys_age_seconds: _Optional[float] = ...) -> None: ...
 
 class SwitchoverRequest(_message.Message):
     __slots__ = ("node", "wait_seconds", "max_wait_seconds", "user")

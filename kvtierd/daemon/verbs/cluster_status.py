@@ -17,6 +17,7 @@ from kvtierd.daemon.difference_watch import DifferenceWatch
 from kvtierd.daemon.engine_differences import engine_differences
 from kvtierd.daemon.report import problem_message
 from kvtierd.daemon.status import StatusCollector
+from kvtierd.observe.evictions import PoolEvictions, eviction_notes, pool_evictions
 from kvtierd.observe.snapshot import TIERS, TierWindow, sum_engines
 from kvtierd.plan.engines.replica_setup import HIDDEN_VALUE
 from kvtierd.plan.model import EngineSetup
@@ -100,7 +101,8 @@ class ClusterStatusVerbs:
         ready = {view.id for view in state.views if view.ready}
         engines = {unit.id for unit in state.plan.units if unit.kind == "engine"} if state.plan else set()
         running = {view.id for view in state.views if view.started}
-        for engine in self._status.observer.build_snapshot().engines:
+        observed = self._status.observer.build_snapshot()
+        for engine in observed.engines:
             # A guard can close the pool to an engine that still gives its memory.
             has_never_joined = bool(engine.pool_lost) and not engine.registered
             if engine.l3_detached or engine.registered is False or has_never_joined:
@@ -119,6 +121,8 @@ class ClusterStatusVerbs:
             gateway_traffic=self._status.traffic.gateway_figures(),
             engine_traffic=self._status.traffic.engine_figures(),
         )
+        if (evictions := pool_evictions(observed)) is not None:
+            summary.evictions.CopyFrom(NodeSummary.Evictions(**evictions._asdict()))
         for missing in self._differences.missing_entries():
             summary.engines_planned += 1
             if len(summary.engine_traffic.models) < MAX_MODELS:
@@ -240,6 +244,7 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary]) -> 
             # The pool's size comes from the master, or from a node outside a cluster, which has no role.
             if peer.name == peers.master or not peer.role:
                 _set_pool_size(reply, summary)
+                _set_evictions(reply, summary)
         else:
             node.state = "no-answer"
             node.stopped = peer.stopped
@@ -288,6 +293,19 @@ def _set_pool_size(reply: pb.ClusterStatusReply, master: NodeSummary) -> None:
         if tier.name == "L3" and tier.HasField("capacity_bytes"):
             reply.pool_capacity_bytes = tier.capacity_bytes
             reply.pool_used_bytes = tier.used_bytes
+
+
+def _set_evictions(reply: pb.ClusterStatusReply, master: NodeSummary) -> None:
+    """Copies the pool's evictions from the master's summary into the reply, with their note, if they are known."""
+    if not master.HasField("evictions"):
+        return
+    told = master.evictions
+    reply.pool_evicted_keys = told.keys
+    reply.pool_evicted_keys_age_seconds = told.age_seconds
+    last_seconds_ago = told.last_seconds_ago if told.HasField("last_seconds_ago") else None
+    reply.notes.extend(
+        eviction_notes(PoolEvictions(told.keys, told.age_seconds, last_seconds_ago, told.has_ssd))
+    )
 
 
 def _sum_tiers(summaries: Iterable[NodeSummary]) -> Iterator[pb.ClusterTier]:

@@ -6,6 +6,8 @@ from kvtierd.base.problems import Problem
 from kvtierd.cluster.peers.summary import add_problems, problems_of
 from kvtierd.cluster.peers.wire import MAX_PROBLEMS, PROBLEM_TEXTS, validate_summary
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
+from kvtierd.control.v1.control_pb2 import PeersReply
+from kvtierd.daemon.verbs.cluster_status import cluster_message
 from kvtierd.errors import ClusterError
 
 
@@ -40,3 +42,22 @@ def test_unprintable_or_too_many_records_are_refused(problems):
     with pytest.raises(ClusterError) as raised:
         validate_summary(NodeSummary(problems=problems))
     assert raised.value.stable_code == "cluster.malformed"
+
+
+@pytest.mark.parametrize("field", ["age_seconds", "last_seconds_ago"])
+def test_an_impossible_time_of_evictions_is_refused(field):
+    with pytest.raises(ClusterError):
+        validate_summary(NodeSummary(evictions={field: float("nan")}))
+
+
+def test_a_follower_tells_the_evictions_of_the_master():
+    peers = PeersReply(master="a", peers=[{"name": "a", "role": "master"}, {"name": "b", "role": "follower"}])
+    master = NodeSummary(evictions={"keys": 100, "last_seconds_ago": 12, "has_ssd": True})
+    former_master = NodeSummary(evictions={"keys": 7, "last_seconds_ago": 900})
+    reply = cluster_message(peers, {"a": master, "b": former_master})
+    assert reply.pool_evicted_keys == 100
+    assert reply.notes == [
+        "the pool has evicted 100 keys from DRAM, the last 12s ago; its SSD may still have them"
+    ]
+    assert [node.state for node in reply.nodes] == ["ok", "ok"]
+    assert not cluster_message(peers, {"a": NodeSummary(), "b": former_master}).HasField("pool_evicted_keys")

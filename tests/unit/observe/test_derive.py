@@ -4,6 +4,7 @@ import math
 import pytest
 
 from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
+from kvtierd.observe.evictions import eviction_notes, pool_evictions
 from kvtierd.observe.logs.meta_log import MetaLogCounts
 from kvtierd.observe.meta_metrics import MemoryUsage, MetaMetrics
 from kvtierd.observe.snapshot import EngineSnapshot
@@ -207,6 +208,23 @@ def test_eviction_in_keys_bytes_and_turnovers():
     assert seen.totals["evicted_keys"] == 138
     assert seen.hung_seconds == 0
     assert (seen.evict_high_percent, seen.evict_low_percent) == (90, 80)
+
+
+def test_an_eviction_is_noted_at_once_and_for_an_hour():
+    builder = SnapshotBuilder()
+
+    def notes_at(second, evicted_keys):
+        snapshot = run(builder, 1, steady, lambda s: pool_sample(s, evicted_keys=evicted_keys), start=second)
+        return eviction_notes(pool_evictions(snapshot))
+
+    assert notes_at(0, 5) == notes_at(1, 5) == []  # from before this daemon, at an unknown time
+    assert "evicted 100 keys from DRAM, the last 0.0s ago" in notes_at(2, 105)[0]
+    assert "evicted 100 keys from DRAM, the last 59m00s ago" in notes_at(3542, 105)[0]
+    assert notes_at(3603, 105) == []
+
+
+def test_evictions_are_unknown_without_their_counter():
+    assert pool_evictions(run(SnapshotBuilder(), 3, steady, pool_sample)) is None
 
 
 def test_an_empty_pool_that_evicts_nothing_turns_over_zero_times():
