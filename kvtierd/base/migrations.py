@@ -179,7 +179,14 @@ def _has_valid_worker(entry: Content, node: str) -> bool:
 
 
 def migrate_bench_result(result: Content) -> Content:
-    """Marks a run on the reference engine as emulated. Up to 0.3.0 no run said so, and up to 0.6.0 none by ``--url``."""
+    """Adds what runs up to 0.6.0 did not record.
+
+    Their evictions are unknown. So is their hit rate by the answers, since they did not check for a handover. A run on
+    the reference engine is emulated: up to 0.3.0 no run said so, and up to 0.6.0 none by ``--url``.
+    """
+    result = {"evicted_keys": None} | result
+    if "summary" in result:
+        result["summary"] = {"hit_rate": None, "hit_rate_is_lower_bound": False} | result["summary"]
     source = (result.get("tiers") or {}).get("source", "")
     if result.get("emulated") is None and source.endswith("read as refengine"):
         return result | {"emulated": True}

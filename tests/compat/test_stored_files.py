@@ -60,6 +60,7 @@ from kvtierd.units.reconcile.started_specs import StartedSpecs
 from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.systemd.record import UnitRecords
 from kvtierd.workload.load.results import read_requests, read_result
+from kvtierd.workload.report.table import format_run
 from tests.compat.stored_sample import open_sample
 from tests.support.act_lab import FakeActions
 
@@ -467,6 +468,7 @@ def test_the_identity_in_the_keys_of_an_engine_with_weights(tmp_path):
 def test_a_run_of_bench(tmp_path):
     run = open_sample("19439cf/gateway/kept/run", tmp_path)
     assert list(lost(json.loads((run / "result.json").read_text()), read_result(run))) == []
+    assert "4 of 4 requests succeeded" in format_run(read_result(run))
     stored = [json.loads(line) for line in (run / "requests.jsonl").read_text().splitlines()]
     assert len(stored) == 4
     assert list(lost(stored, [request.as_dict() for request in read_requests(run)])) == []

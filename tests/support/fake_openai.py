@@ -52,6 +52,7 @@ class FakeOpenAi:
         self.seen, self.looked_up, self.hits = set(), 0, 0
         self.early = early  # a comment and the role come at once; else with the first token, as from vLLM
         self.ranks, self.named_ranks = ranks, []  # data-parallel ranks, as vLLM has them
+        self.report_cached = lambda prompt_tokens, hit_tokens: None  # the answer's count; None leaves it out
         self.after = 0  # requests without faults before the first with one
 
     def app(self):
@@ -125,8 +126,8 @@ class FakeOpenAi:
         count = self.tokens or body["max_tokens"]
         prompt_tokens = len(prompt)
         self.looked_up += prompt_tokens
-        if prompt in self.seen:
-            self.hits += prompt_tokens
+        hit_tokens = prompt_tokens if prompt in self.seen else 0
+        self.hits += hit_tokens
         self.seen.add(prompt)
         response = web.StreamResponse(headers={"Content-Type": "text/event-stream; charset=utf-8"})
         await response.prepare(request)
@@ -173,6 +174,8 @@ class FakeOpenAi:
                 "completion_tokens": count,
                 "total_tokens": prompt_tokens + count,
             }
+            if (cached := self.report_cached(prompt_tokens, hit_tokens)) is not None:
+                usage["prompt_tokens_details"] = {"cached_tokens": cached}
             await response.write(event({"object": "chat.completion.chunk", "choices": [], "usage": usage}))
         await response.write(event(b"[DONE]"))
         return response

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
+import os
+from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 
@@ -18,6 +20,7 @@ from kvtierd.cli.common import (
     is_node_specified,
     print_json,
     print_text,
+    settings_path,
     warn_of_ignored,
     was_given,
 )
@@ -142,13 +145,15 @@ def run(
 
     TTFT runs from before connecting to the first event with text or reasoning. TPOT is the time per token after the
     first, by the server's count; inter-token is every gap between two events with text. A tier's hit_rate is of the
-    tokens that the tiers above missed; its share is of all prompt tokens.
+    tokens that the tiers above missed; its share is of all prompt tokens. Without an engine's counters, as through a
+    gateway, the hit rate is what the answers report as cached.
 
     Exit 1 when all requests failed or more than the share allowed; 130 when interrupted. JSON: complete, ended, label,
     engine, salt, dataset, server, settings, summary {requests, succeeded, failed, seconds, prompt_tokens, output_tokens,
     requests_per_second, output_tokens_per_second, ttft_seconds {count, mean, std, min, max, p50, p75, p90, p95, p99},
-    tpot_seconds, inter_token_seconds, e2e_seconds, errors [{kind, count, example}]}, tiers {looked_up_tokens, hit_tokens,
-    hit_rate, l1, l2, l3 {query_tokens, hit_tokens, hit_rate, share}}, timeline, notes, emulated (null is unknown).
+    tpot_seconds, inter_token_seconds, e2e_seconds, hit_rate (by the answers), hit_rate_is_lower_bound, errors [{kind,
+    count, example}]}, tiers {looked_up_tokens, hit_tokens, hit_rate, l1, l2, l3 {query_tokens, hit_tokens, hit_rate,
+    share}}, evicted_keys (by the pool, meanwhile), timeline, notes, emulated (null is unknown).
     """
     from kvtierd.workload.load.start import RunRequest, read_api_key, run_load
 
@@ -178,8 +183,7 @@ def run(
         progress_seconds=0.5 if display.is_on_terminal else 10.0,
     )
     key = read_api_key(api_key_file)
-    target = _resolve_load_target(url, engine, metrics_url, engine_kind, settings, socket)
-    with display as say:
+    with _open_load_target(url, engine, metrics_url, engine_kind, settings, socket) as target, display as say:
         result, problem = run_load(request, target, api_key=key, say=say)
     _print_run_result(request, result, as_json=as_json)
     # Raised only now, so that what was measured is still shown.
@@ -266,33 +270,39 @@ def _parse_extra_fields(text: str) -> dict[str, Any]:
     return value
 
 
-def _resolve_load_target(
+@contextlib.contextmanager
+def _open_load_target(
     url: str | None,
     engine: str | None,
     metrics_url: str | None,
     kind: str | None,
     settings: Path | None,
     socket: Path | None,
-) -> LoadTarget:
-    """Returns the target for ``url``, or asks the daemon for ``engine``; ``UsageError`` unless just one is given.
+) -> Iterator[LoadTarget]:
+    """Yields the target for ``url``, or asks the daemon for ``engine``; ``UsageError`` unless just one is given.
 
     With ``engine``, ignores ``metrics_url`` and ``kind``.
 
-    With ``url``, a daemon that the operator has named is asked whether the server is emulated; a failure is ignored.
+    With ``url``, a daemon that the operator has named, or else this host's, is asked too; a failure is ignored.
     """
-    from kvtierd.workload.load.target import address_target, engine_target, is_emulated_at
+    from kvtierd.workload.load.target import address_target, engine_target, with_node_facts
 
     if (url is None) == (engine is None):
         raise UsageError("name the server with --url, or one of this host's engines with --engine")
-    if url is not None:
-        target = address_target(url, metrics_url, kind)
-        if target.emulated is None and is_node_specified(settings, socket):
+    if url is None:
+        with connect(settings, socket) as client:
+            yield engine_target(client, cast("str", engine))
+        return
+    target = address_target(url, metrics_url, kind)
+    is_node_named = is_node_specified(settings, socket)
+    is_host_a_node = os.access(settings_path(settings)[0], os.R_OK)
+    with contextlib.ExitStack() as connection:
+        if is_node_named or is_host_a_node:
             # A run against an address needs no daemon, so it goes on without an answer.
-            with contextlib.suppress(KvtierError), connect(settings, socket) as client:
-                target = target._replace(emulated=is_emulated_at(client, url))
-        return target
-    with connect(settings, socket) as client:
-        return engine_target(client, cast("str", engine))
+            with contextlib.suppress(KvtierError):
+                client = connection.enter_context(connect(settings, socket))
+                target = with_node_facts(target, client, is_node_named=is_node_named)
+        yield target
 
 
 def _print_run_result(request: RunRequest, result: dict[str, Any], *, as_json: bool) -> None:
@@ -351,10 +361,11 @@ def aisbench_config(
         raise UsageError("AISBench needs --model, the name that the server lists")
     load = _build_load_settings(model, concurrency, max_tokens, rate, api=api)
     load = dataclasses.replace(load, ignore_eos=not stop_at_eos)
-    target = _resolve_load_target(url, engine, None, None, settings, socket)
+    with _open_load_target(url, engine, None, None, settings, socket) as target:
+        target_url = target.url
     run_salt = secrets.token_hex(4) if salt is None else salt
     sessions, _, notes = read_sessions(RunRequest(dataset, output, load, limit=limit), run_salt, join=False)
-    config = write_config(output, sessions, load, url=target.url, tokenizer=tokenizer)
+    config = write_config(output, sessions, load, url=target_url, tokenizer=tokenizer)
     notes += config.notes
     if as_json:
         files = [str(f) for f in config.files]
@@ -409,7 +420,6 @@ def compare(
     """
     import signal
 
-    from kvtierd.cli.common import settings_path
     from kvtierd.workload.compare.sequence import Comparison
     from kvtierd.workload.compare.sequence import compare as run_all
     from kvtierd.workload.load.start import RunRequest, read_api_key, read_sessions
@@ -470,9 +480,9 @@ def report(
     """Write a report of one run, or of several side by side with the first as the baseline.
 
     Files: report.json, report.txt, report.html (self-contained), and as PNG and SVG ttft-distribution, ttft-over-time
-    and comparison. JSON: runs [{label, complete, requests, failed, hit_rate, l1_share, l2_share, l3_share,
-    ttft_mean_seconds, ttft_p50_seconds, ttft_p99_seconds, tpot_mean_seconds, e2e_mean_seconds,
-    output_tokens_per_second, ttft_reduction, speed_up, no_speed_up_because, emulated}], files.
+    and comparison. JSON: runs [{label, complete, requests, failed, hit_rate, hit_rate_is_lower_bound, l1_share,
+    l2_share, l3_share, evicted_keys, ttft_mean_seconds, ttft_p50_seconds, ttft_p99_seconds, tpot_mean_seconds,
+    e2e_mean_seconds, output_tokens_per_second, ttft_reduction, speed_up, no_speed_up_because, emulated}], files.
     """
     from kvtierd.workload.report.write import write_report
 

@@ -175,8 +175,10 @@ class OpenAiClient:
 
     async def negotiate(
         self, model: str, prompt: str, *, api: Api, ignore_eos: bool, timeout_seconds: float
-    ) -> tuple[Dialect, list[str]]:
-        """Detects the server's dialect with unmeasured requests. Returns the dialect and notes on what is unsupported.
+    ) -> tuple[Dialect, list[str], TimedResponse]:
+        """Detects the server's dialect with unmeasured requests.
+
+        Returns the dialect, notes on what is unsupported, and the answer in that dialect.
 
         ``api`` and ``ignore_eos`` are only tried first. ``ignore_eos`` also asks for ``min_tokens``.
 
@@ -197,7 +199,7 @@ class OpenAiClient:
             if answer.failure is None or (
                 answer.failure.kind == "empty" and answer.usage_count("completion_tokens")
             ):
-                return dialect, notes
+                return dialect, notes, answer
             following = _next_dialect(dialect, answer.failure)
             if following is None:
                 raise WorkloadError(

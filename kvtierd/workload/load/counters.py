@@ -121,7 +121,7 @@ class EngineCounters:
             raise WorkloadError(
                 f"the hit counters at {join_names(self._urls)} cannot be read: {getattr(error, 'message', error)}",
                 hint="--metrics-url and --engine-kind say where they are and in which form;"
-                " without both a run has no hit rates",
+                " without both, the hit rate comes from the answers",
                 code="load.metrics",
             ) from error
 

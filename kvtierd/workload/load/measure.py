@@ -88,7 +88,11 @@ def distribution(values: Iterable[float | None]) -> dict[str, float] | None:
 
 
 def summarize(
-    records: Sequence[RequestRecord], gaps_seconds: Iterable[float], *, seconds: float
+    records: Sequence[RequestRecord],
+    gaps_seconds: Iterable[float],
+    *,
+    seconds: float,
+    cached_means_hit: bool = True,
 ) -> dict[str, Any]:
     """Computes throughput, latency distributions and error counts.
 
@@ -99,12 +103,14 @@ def summarize(
         records: all requests, also those that failed.
         gaps_seconds: the times between events with text, of all requests that succeeded.
         seconds: from the first request's start to the last one's end.
+        cached_means_hit: the tokens that the answers report as cached came from a cache, and not from a handover.
     """
     succeeded = [r for r in records if r.ok]
     output = sum(r.output_tokens for r in succeeded)
     prompt_counts = [r.prompt_tokens for r in succeeded if r.prompt_tokens is not None]
     prompt = sum(prompt_counts) if succeeded and len(prompt_counts) == len(succeeded) else None
     cached = [r.cached_tokens for r in succeeded if r.cached_tokens is not None]
+    hit_rate, is_lower_bound = hit_rate_by_answers(succeeded) if cached_means_hit else (None, False)
 
     def per_second(count: float) -> float:
         return count / seconds if seconds > 0 else 0.0
@@ -118,6 +124,8 @@ def summarize(
         "output_tokens": output,
         "output_tokens_from": "events" if any(r.tokens_from == "events" for r in succeeded) else "usage",
         "cached_tokens": sum(cached) if succeeded and len(cached) == len(succeeded) else None,
+        "hit_rate": hit_rate,
+        "hit_rate_is_lower_bound": is_lower_bound,
         "requests_per_second": per_second(len(succeeded)),
         "output_tokens_per_second": per_second(output),
         "total_tokens_per_second": None if prompt is None else per_second(prompt + output),
@@ -131,6 +139,28 @@ def summarize(
         "start_lag_seconds": distribution(r.lag_seconds for r in records),
         "errors": group_errors(records),
     }
+
+
+def hit_rate_by_answers(succeeded: Sequence[RequestRecord]) -> tuple[float | None, bool]:
+    """Returns the share of the prompt tokens that the answers report as cached, and whether it is only a lower bound.
+
+    SGLang and older vLLM leave the count out after a miss, and an engine without the option always does. An answer
+    does not tell which, so a missing or impossible count makes the rate a lower bound. A bound of 0 is ``None``.
+    """
+    prompt_tokens = 0
+    cached_tokens = 0
+    is_lower_bound = False
+    for record in succeeded:
+        if record.prompt_tokens is None:
+            return None, False
+        prompt_tokens += record.prompt_tokens
+        if record.cached_tokens is not None and 0 <= record.cached_tokens <= record.prompt_tokens:
+            cached_tokens += record.cached_tokens
+        else:
+            is_lower_bound = True
+    if not prompt_tokens or (is_lower_bound and not cached_tokens):
+        return None, False
+    return cached_tokens / prompt_tokens, is_lower_bound
 
 
 def group_errors(records: Iterable[RequestRecord]) -> list[dict[str, Any]]:

@@ -19,6 +19,7 @@ from kvtierd.errors import WorkloadError
 from kvtierd.workload.load import arrivals
 from kvtierd.workload.load.client import Api, Dialect, OpenAiClient, TimedResponse
 from kvtierd.workload.load.counters import EngineCounters, TierCounts, hit_timeline, tier_hit_rates
+from kvtierd.workload.load.evictions import EvictionCounter, describe_run_evictions
 from kvtierd.workload.load.measure import RequestRecord, distribution, summarize, time_per_output_token
 from kvtierd.workload.load.prompts import LoadSession, warm_up_text
 from kvtierd.workload.load.results import RESULT_KIND, RunFiles
@@ -29,6 +30,8 @@ LATE_SECONDS: Final = 0.005  # a p99 event-loop lag above this adds a note to th
 SAMPLE_SECONDS: Final = 1.0
 TICK_SECONDS: Final = 0.005
 OTHER_TRAFFIC_TOLERANCE: Final = 0.05
+PROBE_CHARS: Final = 200
+PROBE_MIN_TOKENS: Final = 8  # every tokenizer makes more of the probe's new text
 
 Arrival = Literal["closed", "constant", "poisson", "burst", "trace"]
 EndReason = Literal["finished", "interrupted", "deadline", "gave-up"]
@@ -78,6 +81,7 @@ class LoadRun:
         sessions: the sessions to send, in order.
         files: writes the results.
         counters: the engine's metrics, where there are any.
+        evictions: counts the pool's evictions, where a daemon can be asked.
         about: facts about the run that only the caller knows, for the result (dataset, salt, label).
     """
 
@@ -89,6 +93,7 @@ class LoadRun:
         files: RunFiles,
         *,
         counters: EngineCounters | None = None,
+        evictions: EvictionCounter | None = None,
         about: dict[str, Any] | None = None,
         say: Say = lambda _: None,
     ) -> None:
@@ -97,6 +102,8 @@ class LoadRun:
         self._sessions = sessions
         self._files = files
         self._counters = counters
+        self._evictions = evictions
+        self._cached_means_hit = True
         self._about = about or {}
         self._say = say
         self._dialect = Dialect(api=settings.api)
@@ -174,6 +181,11 @@ class LoadRun:
                 result["tiers"] = {"source": self._counters.source, **tier_hit_rates(before, after)}
                 result["timeline"] = hit_timeline(self._samples)
                 result["notes"] += _other_traffic_notes(result)
+        result["notes"] += _answered_hits_notes(result, cached_means_hit=self._cached_means_hit)
+        if self._evictions is not None:
+            result["evicted_keys"] = await self._evictions.count_since_start(stop)
+            if result["evicted_keys"]:
+                result["notes"].append(describe_run_evictions(result["evicted_keys"]))
         self._files.end(result)
         return result
 
@@ -205,14 +217,15 @@ class LoadRun:
                 code="load.model",
             )
         seed = secrets.token_hex(8)
-        self._dialect, notes = await self._client.negotiate(
+        self._dialect, notes, probe = await self._client.negotiate(
             settings.model,
-            warm_up_text(seed, 200),
+            warm_up_text(seed, PROBE_CHARS),
             api=settings.api,
             ignore_eos=settings.ignore_eos,
             timeout_seconds=settings.request_seconds,
         )
         self._notes += notes
+        self._cached_means_hit = not _is_reported_as_cached(probe)
         ranks = await self._counters.read_ranks() if self._counters else ()
         if ranks:
             self._notes.append(
@@ -221,6 +234,8 @@ class LoadRun:
             )
         if settings.warm_up:
             await self._warm_up(seed, ranks)
+        if self._evictions is not None:
+            await self._evictions.start()
         if self._counters is not None:
             # Read last, so that the requests above do not count in the hit rates.
             self._initial_counts = await self._counters.read_settled()
@@ -433,7 +448,9 @@ class LoadRun:
     def _build_result(self, started: float, ended: str) -> dict[str, Any]:
         """Returns the content of result.json for the requests so far, without hit rates and timeline."""
         seconds = self._last_end - self._first_start if self._first_start is not None else 0.0
-        summary = summarize(self._records, self._gaps, seconds=seconds)
+        summary = summarize(
+            self._records, self._gaps, seconds=seconds, cached_means_hit=self._cached_means_hit
+        )
         lag = distribution(self._lags)
         notes = list(self._notes)
         if lag is not None and lag["p99"] > LATE_SECONDS:
@@ -458,6 +475,7 @@ class LoadRun:
             "requests_not_sent": self._not_sent,
             "summary": summary,
             "tiers": None,
+            "evicted_keys": None,
             "timeline": [],
             "generator_lag_seconds": lag,
             "notes": notes,
@@ -479,6 +497,35 @@ async def _run_until_stopped(
         task.cancel()
         stopped.cancel()
         await asyncio.gather(task, stopped, return_exceptions=True)
+
+
+def _is_reported_as_cached(probe: TimedResponse) -> bool:
+    """Returns whether the answer to a new prompt reports nearly all of it as cached, as a decode engine's does."""
+    prompt_tokens = probe.usage_count("prompt_tokens")
+    if prompt_tokens is None or not probe.cached_tokens:
+        return False
+    return prompt_tokens - probe.cached_tokens < PROBE_MIN_TOKENS
+
+
+def _answered_hits_notes(result: dict[str, Any], *, cached_means_hit: bool) -> list[str]:
+    """Returns a note if a run without hit counters has no exact hit rate from the answers either."""
+    summary = result["summary"]
+    has_counted_rate = (result["tiers"] or {}).get("hit_rate") is not None
+    if has_counted_rate or not summary["succeeded"]:
+        return []
+    if not cached_means_hit:
+        why = "the server reports even a new prompt as cached, as after a handover"
+        return [f"the hit rate is unknown: {why}; give --engine-kind and the prefill engine's --metrics-url"]
+    options = "vLLM needs --enable-prompt-tokens-details, SGLang --enable-cache-report"
+    if summary["hit_rate"] is None:
+        return [
+            f"the hit rate is unknown: the answers report no cached tokens. Either nothing hit, or {options}"
+        ]
+    if summary["hit_rate_is_lower_bound"]:
+        return [
+            f"some answers report no cached tokens. The hit rate is exact if those were misses; otherwise {options}"
+        ]
+    return []
 
 
 def _other_traffic_notes(result: dict[str, Any]) -> list[str]:

@@ -217,7 +217,16 @@ def run_load(
         client = OpenAiClient(
             parse_origin(target.url), api_key=api_key, extra=request.extra, rank_origins=rank_origins
         )
-        run = LoadRun(client, request.load, sessions, files, counters=target.counters, about=about, say=say)
+        run = LoadRun(
+            client,
+            request.load,
+            sessions,
+            files,
+            counters=target.counters,
+            evictions=target.evictions,
+            about=about,
+            say=say,
+        )
         stop = asyncio.Event()
         reporter = spawn("showing the progress", _report_progress(run, say, request.progress_seconds))
         with _stop_on_signal(stop):

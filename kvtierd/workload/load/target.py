@@ -11,6 +11,7 @@ from kvtierd.control.client import ControlClient
 from kvtierd.errors import UnitError, WorkloadError
 from kvtierd.plan.model import list_metrics_urls
 from kvtierd.workload.load.counters import EngineCounters, driver_for
+from kvtierd.workload.load.evictions import EvictionCounter
 from kvtierd.workload.load.origin import parse_origin
 
 
@@ -25,6 +26,7 @@ class LoadTarget(NamedTuple):
     engine: str = ""
     emulated: bool | None = None
     rank_urls: Mapping[str, str] = {}
+    evictions: EvictionCounter | None = None
 
 
 def address_target(url: str, metrics_url: str | None, kind: str | None) -> LoadTarget:
@@ -66,16 +68,25 @@ def engine_target(client: ControlClient, name: str) -> LoadTarget:
     metrics_urls = list_metrics_urls(unit.get("metrics_url"), base_url, rank_urls)
     plugin = unit.get("plugin")
     counters = EngineCounters(metrics_urls, driver_for(plugin)) if metrics_urls and plugin else None
-    return LoadTarget(base_url, counters, name, _fetch_plan(client).get("emulated"), rank_urls)
+    evictions = EvictionCounter(client) if unit.get("uses_pool") else None
+    return LoadTarget(base_url, counters, name, _fetch_plan(client).get("emulated"), rank_urls, evictions)
 
 
-def is_emulated_at(client: ControlClient, url: str) -> bool | None:
-    """Returns whether the node is emulated; ``None`` unless the URL belongs to the node's gateway or an engine."""
+def with_node_facts(target: LoadTarget, client: ControlClient, *, is_node_named: bool) -> LoadTarget:
+    """Returns the target at a URL with what a node can add: whether it is emulated, and its pool's evictions.
+
+    Both hold for the node's own gateway and engines. The operator who names a node means its pool at any URL, such as
+    that of a load balancer.
+    """
     plan = _fetch_plan(client)
     urls = [(unit.get("talk") or {}).get("base_url") for unit in plan.get("units", [])]
     urls.append((plan.get("gateway") or {}).get("url"))
-    is_its_own = _host_and_port(url) in map(_host_and_port, filter(None, urls))
-    return plan.get("emulated") if is_its_own else None
+    is_its_own = _host_and_port(target.url) in map(_host_and_port, filter(None, urls))
+    if is_its_own and target.emulated is None:
+        target = target._replace(emulated=plan.get("emulated"))
+    if is_its_own or is_node_named:
+        target = target._replace(evictions=EvictionCounter(client))
+    return target
 
 
 def _host_and_port(url: str) -> tuple[str, int]:
@@ -87,6 +98,12 @@ def _host_and_port(url: str) -> tuple[str, int]:
 
 def _fetch_plan(client: ControlClient) -> dict[str, Any]:
     return dict(json.loads(client.get_plan(all_fields=True).plan_json))
+
+
+def count_providing_ranks(client: ControlClient, unit_id: str) -> int:
+    """Returns how many ranks of the engine give memory to the pool; 0 if pool holders hold it."""
+    shares = _fetch_plan(client).get("pool", {}).get("shares", [])
+    return sum(share["ranks"] for share in shares if share["unit"] == unit_id)
 
 
 def fetch_engine_unit(client: ControlClient, name: str) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from kvtierd.base.sanitize import sanitize
 from kvtierd.workload.load.measure import RequestRecord
 from kvtierd.workload.optional_imports import import_optional
 from kvtierd.workload.report.rows import emulation_notice
+from kvtierd.workload.report.table import format_hit_rate
 
 PURPOSE: Final = "draw the plots of a report"
 # Safe for colour-blind readers.
@@ -164,10 +165,17 @@ def comparison_plot(runs: Sequence[RunData]) -> RenderedPlot:
                 label=TIER_NAMES[tier],
             )
             bottoms = [b + k for b, k in zip(bottoms, tier_heights, strict=True)]
+        # The answers tell only the total.
+        untiered = [
+            0.0 if bottom else run.row["hit_rate"] or 0.0 for run, bottom in zip(runs, bottoms, strict=True)
+        ]
+        if any(untiered):
+            right.bar(range(len(runs)), untiered, 0.5, color="#999999", label="tier unknown")
         for place, run in enumerate(runs):
             rate = run.row["hit_rate"]
-            text = "unknown" if rate is None else f"{rate:.1%}"
-            right.text(place, bottoms[place] + 0.015, text, ha="center", fontsize=8)
+            is_lower_bound = run.row["hit_rate_is_lower_bound"]
+            text = "unknown" if rate is None else format_hit_rate(rate, is_lower_bound=is_lower_bound)
+            right.text(place, bottoms[place] + untiered[place] + 0.015, text, ha="center", fontsize=8)
         right.set_ylim(0, 1.05)
         right.set_ylabel("share of all prompt tokens found")
         for axes in (left, right):
@@ -194,7 +202,7 @@ def _draw_hit_rates(axes: Any, timeline: Sequence[Mapping[str, Any]]) -> None:
     points = [p for p in timeline if p.get("looked_up")]
     if not points:
         axes.text(
-            0.5, 0.5, "hit counters are unknown", transform=axes.transAxes, ha="center", color="#888888"
+            0.5, 0.5, "hits over time are unknown", transform=axes.transAxes, ha="center", color="#888888"
         )
         return
     # Each point stands for the time from the reading before it.

@@ -6,7 +6,7 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from kvtierd.base.wording import EMULATED_NOTICE
+from kvtierd.base.wording import EMULATED_NOTICE, pluralize
 
 Row = dict[str, Any]
 
@@ -52,15 +52,33 @@ def incomparable_reason(base: Mapping[str, Any], other: Mapping[str, Any]) -> st
         return "the two runs did not do the same work (requests, concurrency, length of answers or arrival differ)"
     if difference := _describe_prompt_difference(base, other):
         return f"the two runs did not do the same work ({difference})"
-    tiers = other.get("tiers")
-    if not tiers or tiers.get("hit_rate") is None:
-        return "its hit counters are unknown"
-    if not tiers["hit_tokens"]:
+    now, is_lower_bound = hit_rate_of(other)
+    before, _ = hit_rate_of(base)
+    if now is None:
+        return "its hit rate is unknown"
+    if not now:
         return "it had no hits: what differs does not come from the cache"
-    before = (base.get("tiers") or {}).get("hit_rate")
-    if before is not None and tiers["hit_rate"] <= before:
-        return f"it had no more hits than the first run ({tiers['hit_rate']:.1%} and {before:.1%})"
+    if before is not None and now <= before:
+        verb = "reported" if is_lower_bound else "had"
+        return f"it {verb} no more hits than the first run ({now:.1%} and {before:.1%})"
     return ""
+
+
+def hit_rate_of(run: Mapping[str, Any]) -> tuple[float | None, bool]:
+    """Returns the hit rate by the engine's counters, or else by the answers, and whether it is only a lower bound."""
+    counted = (run.get("tiers") or {}).get("hit_rate")
+    if counted is not None:
+        return counted, False
+    return run["summary"]["hit_rate"], run["summary"]["hit_rate_is_lower_bound"]
+
+
+def describe_evictions(rows: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Returns a line for each run during which the pool evicted."""
+    return [
+        f"the pool evicted {pluralize(row['evicted_keys'], 'key')} during {row['label']}"
+        for row in rows
+        if row["evicted_keys"]
+    ]
 
 
 def emulation_notice(rows: Sequence[Mapping[str, Any]]) -> str:
@@ -106,6 +124,7 @@ def _build_row(result: Mapping[str, Any], number: int) -> Row:
     """Returns a run's row of the comparison, with empty speed-up fields. ``number`` names a run without a label."""
     summary = result["summary"]
     tiers = result.get("tiers") or {}
+    hit_rate, is_lower_bound = hit_rate_of(result)
 
     def summary_statistic(name: str, statistic: str) -> float | None:
         """Returns one statistic, such as "p50", of the summary's named distribution; ``None`` if not measured."""
@@ -119,7 +138,9 @@ def _build_row(result: Mapping[str, Any], number: int) -> Row:
         "ended": result["ended"],
         "requests": summary["requests"],
         "failed": summary["failed"],
-        "hit_rate": tiers.get("hit_rate"),
+        "hit_rate": hit_rate,
+        "hit_rate_is_lower_bound": is_lower_bound,
+        "evicted_keys": result.get("evicted_keys"),
         **{f"{t}_share": (tiers.get(t) or {}).get("share") for t in ("l1", "l2", "l3")},
         "ttft_mean_seconds": summary_statistic("ttft_seconds", "mean"),
         "ttft_p50_seconds": summary_statistic("ttft_seconds", "p50"),

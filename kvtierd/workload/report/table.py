@@ -7,7 +7,7 @@ from typing import Any
 
 from kvtierd.base.sanitize import sanitize
 from kvtierd.base.wording import EMULATED_NOTICE
-from kvtierd.workload.report.rows import Row, emulation_notice
+from kvtierd.workload.report.rows import Row, describe_evictions, emulation_notice, hit_rate_of
 
 MAX_TABLE_COLUMNS = 100
 _METRICS = (
@@ -34,7 +34,11 @@ def format_run(result: Mapping[str, Any]) -> str:
     lines += ["", *align_columns([head, *body])]
     lines += ["", *_throughput_lines(summary)]
     tiers = result.get("tiers")
-    if tiers:
+    hit_rate, is_lower_bound = hit_rate_of(result)
+    if hit_rate is not None and (tiers or {}).get("hit_rate") is None:
+        share = format_hit_rate(hit_rate, is_lower_bound=is_lower_bound)
+        lines.append(f"hit rate         {share} of the prompt tokens, by the answers, which name no tier")
+    elif tiers:
         lines += ["", *_tier_table_lines(tiers)]
     if summary["errors"]:
         lines += [
@@ -59,6 +63,7 @@ def format_comparison(rows: Sequence[Row]) -> str:
         for row in rows
         if row["no_speed_up_because"]
     ]
+    lines += [f"note: {line}" for line in describe_evictions(rows)]
     return _join_lines(lines)
 
 
@@ -102,8 +107,15 @@ def comparison_tables(rows: Sequence[Row]) -> list[list[list[str]]]:
 
 def _table_cells(columns: Sequence[_Column], rows: Sequence[Row]) -> list[list[str]]:
     """Returns a header and a line of formatted cells per row."""
-    body = [[formatted(row[key]) for _, key, formatted in columns] for row in rows]
+    body = [[_format_cell(column, row) for column in columns] for row in rows]
     return [[name for name, _, _ in columns], *body]
+
+
+def _format_cell(column: _Column, row: Row) -> str:
+    _, key, formatted = column
+    if key == "hit_rate":
+        return format_hit_rate(row[key], is_lower_bound=row["hit_rate_is_lower_bound"])
+    return formatted(row[key])
 
 
 def _prepend_labels(labels: Sequence[str], figures: Sequence[str]) -> list[str]:
@@ -164,6 +176,11 @@ def format_latency(seconds: float | None) -> str:
 def format_percent(share: float | None) -> str:
     """Formats a ratio as a percentage, or "-" if unknown."""
     return "-" if share is None else f"{share:.1%}"
+
+
+def format_hit_rate(share: float | None, *, is_lower_bound: bool) -> str:
+    """Formats a hit rate as a percentage, a lower bound with "≥" before it."""
+    return ("≥ " if is_lower_bound else "") + format_percent(share)
 
 
 def _format_statistic(value: float, column: str) -> str:

@@ -20,7 +20,7 @@ from kvtierd.workload.report.plots import (
     distribution_plot,
     timeline_plot,
 )
-from kvtierd.workload.report.rows import Row, build_comparison_rows, emulation_notice
+from kvtierd.workload.report.rows import Row, build_comparison_rows, describe_evictions, emulation_notice
 from kvtierd.workload.report.table import comparison_tables, format_comparison, format_run
 
 _STYLE = """
@@ -41,7 +41,8 @@ pre { background: #f6f6f6; padding: .8rem; white-space: pre-wrap; font-size: 13p
 """
 _LEGEND = (
     "TTFT: time to first token; saving and speed-up compare its mean with the first run. L1, L2, L3: share of all"
-    " prompt tokens found in that tier; they add up to the hit rate. TPOT: mean time per output token."
+    " prompt tokens found in that tier; they add up to the hit rate. Without them, the hit rate is what the answers"
+    " report as cached; ≥ marks a run in which some answers report nothing. TPOT: mean time per output token."
     " E2E: mean time per request."
 )
 
@@ -115,6 +116,7 @@ def render_page(
             for r in rows
             if r["no_speed_up_because"]
         ),
+        *(f"<p class=note>Note: {_escape_html(line)}.</p>" for line in describe_evictions(rows)),
     ]
     for plot in plots:
         data = base64.b64encode(plot.png).decode()

@@ -17,6 +17,7 @@ from kvtierd.workload.load.results import read_requests, read_result
 from kvtierd.workload.load.runner import LoadSettings
 from kvtierd.workload.load.start import RunRequest, read_api_key, run_load
 from kvtierd.workload.load.target import address_target
+from kvtierd.workload.report.table import format_run
 from tests.support.fake_openai import FakeOpenAi, serving
 from tests.support.waiting import wait_until
 from tests.unit.workload.load.simulated_time import simulated
@@ -591,3 +592,30 @@ def test_the_warm_up_reaches_every_rank_and_the_measured_requests_name_none(tmp_
     result, _ = go(tmp_path, server, kind="vllm", warm_up=warm_up)
     assert sorted(server.named_ranks) == ranks
     assert any("3 data-parallel ranks" in note for note in result["notes"])
+
+
+@pytest.mark.parametrize(
+    ("report_cached", "shown", "note"),
+    [
+        pytest.param(lambda prompt, hit: hit, "50.0%", "", id="always"),
+        pytest.param(lambda prompt, hit: 0, "0.0%", "", id="no-hits"),
+        pytest.param(lambda prompt, hit: hit or None, "≥ 50.0%", "some answers report no", id="only-hits"),
+        pytest.param(lambda prompt, hit: None, "", "--enable-prompt-tokens-details", id="never"),
+        pytest.param(lambda prompt, hit: None if hit else 0, "", "is unknown", id="only-misses"),
+        pytest.param(lambda prompt, hit: hit * 2, "", "is unknown", id="more-than-the-prompt"),
+        pytest.param(lambda prompt, hit: prompt - 1, "", "handover", id="decode-engine"),
+    ],
+)
+def test_without_counters_the_answers_give_the_hit_rate(tmp_path, report_cached, shown, note):
+    server = FakeOpenAi()
+    server.report_cached = report_cached
+    result, _ = go(tmp_path, server, dataset=qa_file(tmp_path, QA + QA))
+    lines = format_run(result).splitlines()
+    rates = [
+        line.removeprefix("hit rate").partition(" of ")[0].strip()
+        for line in lines
+        if line.startswith("hit rate")
+    ]
+    assert rates == ([shown] if shown else [])
+    notes = [text for text in result["notes"] if "hit rate" in text]
+    assert [note in text for text in notes] == ([True] if note else [])

@@ -15,7 +15,13 @@ from kvtierd.errors import WorkloadError
 from kvtierd.workload.load.results import read_result
 from kvtierd.workload.report.plots import RunData, timeline_plot
 from kvtierd.workload.report.rows import build_comparison_rows, incomparable_reason
-from kvtierd.workload.report.table import format_comparison, format_latency, format_percent, format_run
+from kvtierd.workload.report.table import (
+    comparison_tables,
+    format_comparison,
+    format_latency,
+    format_percent,
+    format_run,
+)
 from kvtierd.workload.report.write import render_page, write_report
 from tests.support.hostile_text import FEW, HOSTILE, assert_fit_for_people
 from tests.unit.workload.report.sample_runs import COLD, WARM, records, result, run_directory
@@ -267,3 +273,30 @@ def test_a_run_of_an_earlier_release_does_not_pass_for_one_on_an_npu(tmp_path):
     assert "not recorded" not in shown(COLD | {"emulated": False})
     tiers = COLD["tiers"] | {"source": "http://e/metrics, read as refengine"}
     assert "EMULATED" in shown(COLD | {"tiers": tiers})
+
+
+def by_answers(run, hit_rate, *, is_lower_bound=False):
+    return run | {
+        "summary": run["summary"] | {"hit_rate": hit_rate, "hit_rate_is_lower_bound": is_lower_bound}
+    }
+
+
+def test_runs_through_a_gateway_are_compared_by_their_answers():
+    cold = by_answers(result("cold", counters=False), 0.0)
+    warm = by_answers(result("warm", ttft=0.1, counters=False), 0.44, is_lower_bound=True)
+    silent = result("silent", ttft=0.1, counters=False)
+    (_, *cells), _ = comparison_tables(build_comparison_rows([cold, warm, silent]))
+    assert [(line[0], line[-1]) for line in cells] == [("0.0%", "-"), ("≥ 44.0%", "3.74 x"), ("-", "-")]
+    assert "no more hits" in incomparable_reason(warm, by_answers(silent, 0.4))
+
+
+def test_the_counters_go_before_the_answers():
+    (row,) = build_comparison_rows([by_answers(WARM, 0.2, is_lower_bound=True)])
+    assert (row["hit_rate"], row["hit_rate_is_lower_bound"]) == (0.5, False)
+
+
+def test_a_comparison_names_the_runs_with_evictions():
+    runs = [COLD | {"evicted_keys": 0}, WARM | {"evicted_keys": 100}]
+    rows = build_comparison_rows(runs)
+    for text in (format_comparison(rows), render_page(rows, runs, [], made_by="")):
+        assert re.findall(r"evicted (\d+) keys during ([a-z +]+)", text) == [("100", "prefix cache + pool")]
