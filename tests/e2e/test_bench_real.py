@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import json
 import random
+import signal
+import subprocess
+import sys
 
 import pytest
 
 from kvtierd.workload.load.results import read_requests
 from tests.support.nodes import RealNode
+from tests.support.waiting import LONGEST_SECONDS, wait_until
 
 pytestmark = [pytest.mark.workload, pytest.mark.real, pytest.mark.timeout(240)]
 # An L1 of a few prompts, so that repeats come from the pool; prompts of some seconds' worth of words.
@@ -102,3 +106,104 @@ def test_the_three_modes_of_one_engine(tmp_path):
         (tmp_path / "out" / f).exists()
         for f in ("report.html", "comparison.png", "no-cache-cold/result.json")
     )
+
+
+def write_questions(path, count, *, length=700):
+    path.write_text("".join(json.dumps({"question": question(n)[:length]}) + "\n" for n in range(count)))
+    return path
+
+
+def test_hit_rate_speed_up_and_evictions_through_the_gateway(tmp_path):
+    few = write_questions(tmp_path / "few.jsonl", 2)
+    many = write_questions(tmp_path / "many.jsonl", 12)
+    with RealNode({"pool": {"dram": "32MiB"}, "gateway": {}}, SMALLER_L1) as node:
+        url = f"http://127.0.0.1:{node.read_settings()['gateway']['port']}"
+        wait_until(lambda: any(w.state == "in" for w in node.status().gateway.workers), what=node.describe)
+
+        def run(name, dataset):
+            options = ["--url", url, "--max-tokens", 2, "--warm-up", 0, "--salt", "same"]
+            done = bench(node, "run", *options, "--dataset", dataset, "--output", tmp_path / name)
+            assert done.returncode == 0, done.stdout + done.stderr
+            print(done.stdout)
+            return done.stdout, json.loads((tmp_path / name / "result.json").read_text())
+
+        run("cold", few)
+        text, warm = run("warm", few)
+        assert f"hit rate         {warm['summary']['hit_rate']:.1%} of the prompt tokens" in text
+        assert warm["evicted_keys"] == 0
+        assert "evicted" not in text + str(node.notes())
+
+        text, full = run("full", many)
+        assert f"note: the pool evicted {full['evicted_keys']} keys" in text
+        for arguments in (["status"], ["status", "--cluster"]):
+            status = node.kvtierctl(*arguments)
+            print(status.stdout)
+            assert "note: the pool has evicted" in status.stdout
+        assert "evict" not in str(node.status().problems)
+        report = bench(node, "report", tmp_path / "cold", tmp_path / "warm", "--output", tmp_path / "report")
+    print(report.stdout)
+    cold_row, warm_row = json.loads((tmp_path / "report" / "report.json").read_text())["runs"]
+    assert cold_row["hit_rate"] < 0.1
+    assert warm_row["hit_rate"] > 0.8
+    assert warm_row["speed_up"] > 1
+
+
+HELD_BY_ENGINES = {"pool": {"placement": "engine"}}
+
+
+def assert_as_before(node, plan):
+    assert node.client.get_plan().plan_json == plan
+    assert not (node.directory / "conf.d").exists()
+    assert all(u.state == "ready" and not u.stale for u in node.status().units)
+    wait_until(lambda: node.status().tier_state == "joinable", what=node.describe)
+
+
+@pytest.mark.parametrize("others", [{}, {"second": {"plugin": "refengine"}}], ids=["alone", "with-another"])
+def test_the_three_modes_of_an_engine_that_holds_the_pool(tmp_path, others):
+    dataset = write_questions(tmp_path / "once.jsonl", 3)
+    with RealNode(SETTINGS, SMALLER_L1, HELD_BY_ENGINES, {"engine": others}) as node:
+        plan = node.client.get_plan().plan_json
+        bystanders = {u.id: u.pid for u in node.status().units if u.id != "kvtier-engine-ref"}
+        done = bench(
+            node,
+            "compare",
+            "ref",
+            "--dataset",
+            dataset,
+            "--output",
+            tmp_path / "out",
+            "--max-tokens",
+            2,
+            "--yes",
+        )
+        print(done.stderr, done.stdout)
+        assert done.returncode == 0
+        assert_as_before(node, plan)
+        assert {unit: node.pid(unit) for unit in bystanders} == bystanders
+    nothing, _, pool = json.loads((tmp_path / "out" / "report.json").read_text())["runs"]
+    assert nothing["hit_rate"] == 0
+    assert pool["l3_share"] > 0.8
+    assert pool["speed_up"] > 1
+
+
+@pytest.mark.parametrize("moment", ["restart", "load"])
+def test_ctrl_c_gives_the_engine_its_pool_back(tmp_path, moment):
+    dataset = write_questions(tmp_path / "once.jsonl", 50)
+    with RealNode(SETTINGS, HELD_BY_ENGINES) as node:
+        plan = node.client.get_plan().plan_json
+        pid = node.pid("engine-ref")
+        has_come = {
+            "restart": lambda: node.pid("engine-ref") != pid,
+            "load": (tmp_path / "out" / "no-cache-cold" / "requests.jsonl").exists,
+        }
+        argv = [sys.executable, "-m", "kvtierd.cli", "--settings", node.settings, "bench", "compare", "ref"]
+        with subprocess.Popen(
+            [*argv, "--dataset", dataset, "--output", tmp_path / "out", "--yes"]
+        ) as process:
+            try:
+                wait_until(has_come[moment], LONGEST_SECONDS, node.describe)
+                process.send_signal(signal.SIGINT)
+                assert process.wait(LONGEST_SECONDS) == 130
+            finally:
+                process.kill()
+        assert_as_before(node, plan)

@@ -23,10 +23,11 @@ from kvtierd.settings.sources import DROP_IN_DIRECTORY
 from kvtierd.workload.load.results import RESULT_FILE
 from kvtierd.workload.load.runner import Say
 from kvtierd.workload.load.start import RunRequest, run_load
-from kvtierd.workload.load.target import engine_target, fetch_engine_unit
+from kvtierd.workload.load.target import count_providing_ranks, engine_target, fetch_engine_unit
 from kvtierd.workload.signals import ignore_stop_signals
 
 PASSES: Final = ("cold", "warm")
+POLL_SECONDS: Final = 0.2
 
 DROP_IN: Final = "zz-kvtierctl-bench.toml"
 Args = Mapping[str, Any]
@@ -72,7 +73,8 @@ def compare(
     unit = fetch_engine_unit(client, comparison.engine)
     modes = modes_for(unit.get("plugin") or "")
     written = _configured_args(comparison, unit)
-    if not load_settings(comparison.settings).has_pool:
+    settings = load_settings(comparison.settings)
+    if not settings.has_pool:
         raise WorkloadError(
             f"there is no pool to compare with: {comparison.settings} has no [pool]",
             hint="add [pool] and run kvtierctl apply; kvtierctl bench run measures the engine as it is",
@@ -94,16 +96,29 @@ def compare(
             hint="name another directory",
             code="load.output-taken",
         )
+    # Without L3 the engine gives the pool no memory. Reserving its ranks keeps the pool's plan as it is: the hugepages
+    # stay reserved, the MetaService keeps running, and other engines keep their shares.
+    reserved_ranks = settings.pool.reserved_ranks + count_providing_ranks(client, unit["id"])
     outcome = ComparisonResult()
     changed = False  # the engine runs, or is about to, with other settings than the operator's
     try:
         for mode in modes:
-            changed = True  # before the call, which may fail after it has changed the engine
-            _set_mode(comparison, client, unit["id"], drop_in_path, mode, written, say)
-            if not mode.args:  # the operator's own settings, and the only mode that may use the pool
-                changed = False
+            if not mode.args:
+                # Before the restart: a purge refuses the saves of the engine's proof, and the engine then avoids L3.
                 say(f"{mode.label}: emptying the pool")
                 client.purge()
+            changed = True  # before the call, which may fail after it has changed the engine
+            say(f"{mode.label}: restarting the engine")
+            if mode.args:
+                text = render_drop_in(_engine_name(unit["id"]), mode.args, written, reserved_ranks)
+                write_atomic(drop_in_path, text.encode())
+            else:
+                drop_in_path.unlink(missing_ok=True)
+            _restart_in_mode(comparison, client, unit["id"], mode)
+            if not mode.args:  # the operator's own settings, and the only mode that may use the pool
+                changed = False
+                say(f"{mode.label}: waiting for the proof of hits")
+                _wait_until_pool_is_usable(client, unit["id"], comparison.ready_seconds)
             finished = _measure_mode(comparison, client, mode, outcome, api_key, say)
             if not finished:
                 break
@@ -179,25 +194,11 @@ def _engine_name(unit_id: str) -> str:
     return unit_id.removeprefix("kvtier-engine-")
 
 
-def _set_mode(
-    comparison: Comparison,
-    client: ControlClient,
-    unit_id: str,
-    drop_in_path: Path,
-    mode: CacheMode,
-    configured_args: Args,
-    say: Say,
-) -> None:
-    """Writes the mode's drop-in, or removes the drop-in for a mode without overrides, and restarts the engine.
+def _restart_in_mode(comparison: Comparison, client: ControlClient, unit_id: str, mode: CacheMode) -> None:
+    """Restarts the engine with the settings that have been written for the mode.
 
     Raises ``WorkloadError`` if the engine still uses the pool in a mode that must not.
     """
-    say(f"{mode.label}: restarting the engine")
-    if mode.args:
-        text = render_drop_in(_engine_name(unit_id), mode.args, configured_args)
-        write_atomic(drop_in_path, text.encode())
-    else:
-        drop_in_path.unlink(missing_ok=True)
     _reload_and_restart(comparison, client, unit_id)
     planned = fetch_engine_unit(client, comparison.engine)
     if mode.args and planned["uses_pool"]:
@@ -227,6 +228,22 @@ def _reload_and_restart(comparison: Comparison, client: ControlClient, unit_id: 
             hint="kvtierctl status and kvtierctl logs say more; --ready gives it longer",
             code="compare.engine",
         )
+
+
+def _wait_until_pool_is_usable(client: ControlClient, unit_id: str, seconds: float) -> None:
+    """Waits out a pause of the pool's saves, and the proof of hits, whose requests would count in the hit rates.
+
+    Returns without an error after ``seconds``.
+    """
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
+        status = client.status()
+        is_proof_pending = any(
+            unit.id == unit_id and unit.hit_proof.verdict in {"waiting", "running"} for unit in status.units
+        )
+        if not is_proof_pending and not status.saves_paused:
+            return
+        time.sleep(POLL_SECONDS)
 
 
 def _restore_settings(
@@ -295,7 +312,7 @@ def modes_for(plugin: str) -> tuple[CacheMode, CacheMode, CacheMode]:
     )
 
 
-def render_drop_in(engine: str, args: Args, configured_args: Args) -> str:
+def render_drop_in(engine: str, args: Args, configured_args: Args, reserved_ranks: int = 0) -> str:
     """Returns the TOML drop-in that overrides an engine's args, each spelled as in the settings.
 
     The drop-in turns ``l3_switch`` off, which the planner refuses for an engine without L3.
@@ -304,9 +321,12 @@ def render_drop_in(engine: str, args: Args, configured_args: Args) -> str:
         engine: the engine's name in the settings.
         args: the overrides.
         configured_args: the engine's args in the settings; only the spelling of their names is used.
+        reserved_ranks: for ``[pool]``; 0 leaves that table alone.
     """
     spelled = {name.replace("_", "-"): name for name in configured_args}
     lines = [f"{json.dumps(spelled.get(name, name))} = {json.dumps(value)}" for name, value in args.items()]
+    if reserved_ranks:
+        lines += ["[pool]", f"reserved_ranks = {reserved_ranks}"]
     return (
         "# Written by kvtierctl bench compare for as long as it runs. If it is still here afterwards, remove it and run\n"
         f"# kvtierctl apply.\n[[engine]]\nname = {json.dumps(engine)}\nl3_switch = false\n[engine.args]\n"

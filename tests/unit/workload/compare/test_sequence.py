@@ -1,12 +1,14 @@
 """Three modes of one engine: what is laid over its settings, and that it is gone again whatever happens."""
 
 import json
+import time
 import tomllib
 from types import SimpleNamespace
 
 import pytest
 from kvtierd_refengine.plugin import RefengineDriver
 
+from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.settings import load_settings
 from kvtierd.workload.compare import sequence
@@ -60,8 +62,11 @@ class FakeDaemon:
         self.settings, self.url = settings, url
         self.calls, self.args, self.state = [], {}, "ready"
         self.fail_at = None
+        self.verdicts = []  # of the proof of hits, one for each status with the pool
+        self.shares, self.reserved_ranks = [], []
         self.reload(restart_changed=False)
         self.calls.clear()
+        self.reserved_ranks.clear()
 
     def _call(self, name):
         self.calls.append(name)
@@ -71,7 +76,9 @@ class FakeDaemon:
     def reload(self, *, restart_changed):
         assert not restart_changed
         self._call("reload")
-        self.planned = dict(load_settings(self.settings, {}).engine[0].args)
+        settings = load_settings(self.settings, {})
+        self.planned = dict(settings.engine[0].args)
+        self.reserved_ranks.append(settings.pool.reserved_ranks)
         return SimpleNamespace(stale_units=[])
 
     def control_unit(self, unit, action, wait_seconds, *, follows_starts):
@@ -83,7 +90,12 @@ class FakeDaemon:
         unit = SimpleNamespace(
             id="kvtier-engine-ref", state=self.state, stale=False, reason="why", last_lines=["last words"]
         )
-        return SimpleNamespace(units=[unit])
+        verdict = self.verdicts.pop(0) if self.verdicts and self.args.get("l3") != "off" else "right"
+        unit.hit_proof = SimpleNamespace(verdict=verdict)
+        return SimpleNamespace(units=[unit], saves_paused=False)
+
+    def cluster_status(self):
+        return pb.ClusterStatusReply()
 
     def purge(self):
         self._call("purge")
@@ -93,7 +105,7 @@ class FakeDaemon:
             "id": "kvtier-engine-ref", "kind": "engine", "plugin": "refengine", "talk": {"base_url": self.url},
             "metrics_url": f"{self.url}/metrics", "uses_pool": self.planned.get("l3") != "off", "argv": [],
         }  # fmt: skip
-        return SimpleNamespace(plan_json=json.dumps({"units": [unit]}))
+        return SimpleNamespace(plan_json=json.dumps({"units": [unit], "pool": {"shares": self.shares}}))
 
 
 @pytest.fixture
@@ -121,7 +133,7 @@ def is_as_before(lab):
 
 def test_all_three_modes(lab):
     done = compare(lab.comparison, lab.daemon)
-    assert lab.daemon.calls == ["reload", "restart"] * 3 + ["purge"]
+    assert lab.daemon.calls == ["reload", "restart"] * 2 + ["purge", "reload", "restart"]
     assert list(done.runs) == ["no cache", "prefix cache", "prefix cache + pool"]
     results = {
         d.name: json.loads((d / "result.json").read_text()) for passes in done.runs.values() for d in passes
@@ -137,6 +149,27 @@ def test_all_three_modes(lab):
     is_as_before(lab)
 
 
+def test_the_ranks_of_an_engine_that_holds_the_pool_are_reserved_while_it_has_no_l3(lab):
+    lab.daemon.shares = [
+        {"unit": "kvtier-engine-ref", "ranks": 4},
+        {"unit": "kvtier-engine-other", "ranks": 2},
+    ]
+    compare(lab.comparison, lab.daemon)
+    assert lab.daemon.reserved_ranks == [4, 4, 0]
+    is_as_before(lab)
+
+
+def test_the_mode_with_the_pool_is_measured_after_the_proof_of_hits(lab):
+    lab.daemon.verdicts = ["waiting", "waiting", "running", "running"]
+    left = {}
+    compare(
+        lab.comparison,
+        lab.daemon,
+        say=lambda text: left.setdefault(text.split(":")[0], len(lab.daemon.verdicts)),
+    )
+    assert (left["prefix cache, warm"], left["prefix cache + pool, cold"]) == (4, 0)
+
+
 def test_the_warm_pass_with_the_pool_waits_until_the_engine_has_forgotten_its_misses(lab, monkeypatch):
     waits = []
 
@@ -144,7 +177,7 @@ def test_the_warm_pass_with_the_pool_waits_until_the_engine_has_forgotten_its_mi
         waits.append((seconds, sorted(path.name for path in lab.out.glob("*pool*"))))
 
     monkeypatch.setattr(RefengineDriver, "miss_memory_seconds", staticmethod(lambda argv: 30), raising=False)
-    monkeypatch.setattr(sequence, "time", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(sequence, "time", SimpleNamespace(sleep=sleep, monotonic=time.monotonic))
     compare(lab.comparison, lab.daemon)
     assert waits == [(30, ["prefix-cache-and-pool-cold"])]
 
