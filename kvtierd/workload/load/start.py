@@ -261,9 +261,13 @@ async def _report_progress(run: LoadRun, say: Say, seconds: float) -> None:
 
 @contextlib.contextmanager
 def _stop_on_signal(stop: asyncio.Event) -> Iterator[None]:
-    """Makes the first SIGINT or SIGTERM set ``stop``; a second one has its default effect."""
+    """Makes the first SIGINT or SIGTERM set ``stop``; a second one has its default effect.
+
+    Afterwards the caller's handlers are back, which asyncio would replace with the defaults.
+    """
     loop = asyncio.get_running_loop()
     numbers = (signal.SIGINT, signal.SIGTERM)
+    earlier_handlers = {number: signal.getsignal(number) for number in numbers}
 
     def on_signal() -> None:
         """Sets ``stop`` and removes the signal handlers."""
@@ -280,5 +284,6 @@ def _stop_on_signal(stop: asyncio.Event) -> Iterator[None]:
     try:
         yield
     finally:
-        for number in numbers:
+        for number, handler in earlier_handlers.items():
             loop.remove_signal_handler(number)
+            signal.signal(number, handler)

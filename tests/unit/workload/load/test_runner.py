@@ -619,3 +619,12 @@ def test_without_counters_the_answers_give_the_hit_rate(tmp_path, report_cached,
     assert rates == ([shown] if shown else [])
     notes = [text for text in result["notes"] if "hit rate" in text]
     assert [note in text for text in notes] == ([True] if note else [])
+
+
+def test_a_run_gives_the_caller_its_signal_handler_back(tmp_path):
+    earlier = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        go(tmp_path, FakeOpenAi())
+        assert signal.getsignal(signal.SIGTERM) is signal.default_int_handler
+    finally:
+        signal.signal(signal.SIGTERM, earlier)
