@@ -196,9 +196,11 @@ def test_ctrl_c_gives_the_engine_its_pool_back(tmp_path, moment):
             "restart": lambda: node.pid("engine-ref") != pid,
             "load": (tmp_path / "out" / "no-cache-cold" / "requests.jsonl").exists,
         }
-        argv = [sys.executable, "-m", "kvtierd.cli", "--settings", node.settings, "bench", "compare", "ref"]
+        # A shell starts its background jobs with SIGINT ignored.
+        python = ["env", "--default-signal=INT", sys.executable]
+        argv = [*python, "-m", "kvtierd.cli", "--settings", node.settings, "bench", "compare", "ref"]
         with subprocess.Popen(
-            [*argv, "--dataset", dataset, "--output", tmp_path / "out", "--yes"]
+            [*argv, "--dataset", dataset, "--output", tmp_path / "out", "--yes"],
         ) as process:
             try:
                 wait_until(has_come[moment], LONGEST_SECONDS, node.describe)

@@ -51,10 +51,10 @@ class EvictionCounter:
 
     async def _read(self) -> pb.ClusterStatusReply | None:
         """Returns the cluster's status; ``None`` without an answer or without a count of evictions in it."""
+        reply = pb.ClusterStatusReply()
         with suppress_and_log("asking for the pool's evictions", KvtierError):
             reply = await asyncio.to_thread(self._client.cluster_status)
-            return reply if reply.HasField("pool_evicted_keys") else None
-        return None
+        return reply if reply.HasField("pool_evicted_keys") else None
 
 
 def describe_run_evictions(keys: int) -> str:
