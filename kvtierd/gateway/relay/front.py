@@ -7,7 +7,7 @@ import contextlib
 import hmac
 import re
 import secrets
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Final
 
 from aiohttp import web
@@ -85,7 +85,8 @@ class Front:
             response: web.StreamResponse = await self._pass_to_smg(request, is_probe=is_probe)
         else:
             response = await self._serve_client(request)
-        if self._read_keys is not None:
+        # A stream that began before has promised to keep its connection, and the next request may be on its way.
+        if self._read_keys is not None and not response.prepared:
             response.force_close()
         return response
 
@@ -157,15 +158,14 @@ class Front:
 
     async def _infer(self, client: web.BaseRequest, entry: LogEntry) -> web.StreamResponse:
         refuse_handover_headers(client.headers)
-        with self._reserve_memory(client.content_length):
-            body = await self._read_body(client)
+        async with self._hold_body(client) as body:
             request = parse_request(client.path, body, is_disaggregated=self._is_disaggregated)
             served_name = await self._engines.find_served_name(request.model)
             entry.served_name = served_name or ""
             entry.model = request.model if self._engines.has_name(request.model) else entry.served_name
-            # SMG may know a model by other means than /v1/models.
+            # An engine that tells no name takes any. SMG logs a name that it lacks, so it never gets a client's.
             route, stand_in = make_stand_in(
-                request, served_name or request.model, is_disaggregated=self._is_disaggregated
+                request, served_name or "unknown", is_disaggregated=self._is_disaggregated
             )
             exchange = Exchange(client, request, entry.id, self._engines, has_key=bool(self._names))
             exchange.closes_connection = self._read_keys is not None
@@ -212,37 +212,40 @@ class Front:
         except ENGINE_ERRORS:
             return _answer_without_smg()
 
-    @contextlib.contextmanager
-    def _reserve_memory(self, length: int | None) -> Iterator[None]:
-        """Holds room for a body of this length. Raises ``RefusalError`` if it is too long, or there is no room."""
-        if length is not None and length > self._max_body_bytes:
-            raise self._too_large()
-        size_bytes = min(self._max_body_bytes, 1024**2) if length is None else length
-        if size_bytes > self._free_bytes:
-            raise RefusalError(429, "too_many_bytes", "the gateway holds too many large requests")
-        self._free_bytes -= size_bytes
-        try:
-            yield
-        finally:
-            self._free_bytes += size_bytes
-
-    async def _read_body(self, client: web.BaseRequest) -> bytes:
-        if client.headers.get("Expect", "").lower() == "100-continue" and client.transport is not None:
-            client.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
-        body = bytearray()
+    @contextlib.asynccontextmanager
+    async def _hold_body(self, client: web.BaseRequest) -> AsyncIterator[bytes]:
+        """Yields the body, which counts against the room for all of them until the block ends. Raises ``RefusalError``."""
+        parts: list[bytes] = []
         try:
             async with asyncio.timeout(BODY_SECONDS):
-                while data := await client.content.readany():
-                    body += data
-                    if len(body) > self._max_body_bytes:
-                        raise self._too_large()
+                await self._read_body(client, parts)
         except TimeoutError:
             raise RefusalError(
                 408, "body_timeout", f"the body has not come within {BODY_SECONDS:g} s"
             ) from None
         except web.RequestPayloadError:
             raise RefusalError(400, "invalid_body", "the body cannot be decoded") from None
-        return bytes(body)
+        else:
+            parts = [b"".join(parts)]
+            yield parts[0]
+        finally:
+            self._free_bytes += sum(map(len, parts))
+
+    async def _read_body(self, client: web.BaseRequest, parts: list[bytes]) -> None:
+        """Appends the body to ``parts``, and takes each part's size from the free room."""
+        if (client.content_length or 0) > self._max_body_bytes:
+            raise self._too_large()
+        if client.headers.get("Expect", "").lower() == "100-continue" and client.transport is not None:
+            client.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        size_bytes = 0
+        while data := await client.content.readany():
+            size_bytes += len(data)
+            if size_bytes > self._max_body_bytes:
+                raise self._too_large()
+            if len(data) > self._free_bytes:
+                raise RefusalError(429, "too_many_bytes", "the gateway holds too many large requests")
+            self._free_bytes -= len(data)
+            parts.append(data)
 
     def _too_large(self) -> RefusalError:
         message = f"the body has more than the {self._max_body_bytes} bytes of [gateway] max_body"

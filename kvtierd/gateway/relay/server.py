@@ -13,7 +13,6 @@ import sys
 import time
 import traceback
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
 
 from aiohttp import web
 from prometheus_client import disable_created_metrics
@@ -121,7 +120,7 @@ class Relay:
         return response
 
 
-def _make_server(handler: Handler, idle_seconds: float) -> web.Server[Any]:
+def _make_server(handler: Handler, idle_seconds: float) -> web.Server:
     # aiohttp's own log would quote a malformed request, with its key.
     silent = logging.getLogger("kvtierd.gateway.relay.http")
     silent.disabled = True

@@ -167,7 +167,7 @@ def mismatch(lab):
     ("spoil", "cause"),
     [
         (lambda lab: lab.key.write_text("\n"), "api.key is empty"),
-        (lambda lab: lab.key.write_text("short"), "not a secret"),
+        (lambda lab: lab.key.write_text("short"), "since line 1 is neither"),
         (lambda lab: lab.key.unlink(), "api.key does not exist"),
         (lambda lab: (lab.key.write_text(NEW), lab.key.chmod(0o644)), "mode 0644"),
         (lambda lab: lab.certificate.write_text(""), "server.pem is empty"),
