@@ -10,6 +10,7 @@ channel must stay compatible.
 from __future__ import annotations
 
 import contextlib
+import gc
 import json
 import os
 import resource
@@ -27,6 +28,7 @@ from kvtierd.gateway.relay.config import StartError, read_config
 START_SECONDS = 25.0
 MAX_OLD_SERVERS = 4  # replaced ones that still take requests on their open connections
 MAX_MESSAGE_BYTES = 65536
+GC_OBJECTS = 20_000
 PROCESS_NAME = "kvtier-gateway"  # by which ``kvtierd.daemon.unit_releases`` knows this launcher
 # ``kvtierd.units.in_place`` expects this word, and the name of the launcher's control socket.
 OK = "ok"
@@ -200,6 +202,9 @@ def _run_relay(config_path: str, channel: socket.socket, fds: list[int]) -> None
     async def run() -> None:
         await Relay(config_path).run(channel, *(socket.socket(fileno=fd) for fd in fds))
 
+    # With many streams, the collector would walk their objects and all modules several times a second.
+    gc.freeze()
+    gc.set_threshold(GC_OBJECTS)
     uvloop.new_event_loop().run_until_complete(run())
     os._exit(0)  # nothing is left to save, and the kernel ends SMG
 

@@ -37,7 +37,7 @@ _NOT_FOR_ENGINES: Final = _HOP_HEADERS | {
 }  # fmt: skip
 
 
-class Answer(NamedTuple):
+class WholeAnswer(NamedTuple):
     """A whole answer."""
 
     status: int
@@ -48,21 +48,21 @@ class Answer(NamedTuple):
         return web.Response(status=self.status, headers=self.headers, body=self.body)
 
 
-class Outcome(NamedTuple):
+class AttemptReport(NamedTuple):
     """What SMG hears of an attempt. It counts the status for the engine, and tries again after a failure."""
 
     status: int
     body: bytes = b"{}"
 
 
-def answer_refusal(refusal: RefusalError) -> Answer:
+def answer_refusal(refusal: RefusalError) -> WholeAnswer:
     """Returns an error in the form that the clients of OpenAI and Anthropic read."""
     kind = "invalid_request_error" if refusal.status < 500 else "server_error"
     content = {"type": "error", "error": {"type": kind, "code": refusal.code, "message": str(refusal)}}
     headers = CIMultiDict({"Content-Type": "application/json"})
     if refusal.status in {429, 503}:
         headers["Retry-After"] = "5"
-    return Answer(refusal.status, headers, json.dumps(content).encode())
+    return WholeAnswer(refusal.status, headers, json.dumps(content).encode())
 
 
 def copy_headers(headers: MultiMapping[str], left_out: frozenset[str] = _HOP_HEADERS) -> CIMultiDict[str]:
@@ -88,7 +88,7 @@ class Exchange:
         *,
         has_key: bool,
     ) -> None:
-        self.answer: Answer | None = None
+        self.answer: WholeAnswer | None = None
         self.stream: web.StreamResponse | None = None
         self.has_ended = False
         self.engine_names: list[str] = []
@@ -100,12 +100,12 @@ class Exchange:
         self._has_key = has_key
         self._prefill_begun: dict[str, asyncio.Event] = collections.defaultdict(asyncio.Event)  # by handover
 
-    async def attempt(self, engine: Engine, routed: Fields) -> Outcome:
+    async def attempt(self, engine: Engine, routed: Fields) -> AttemptReport:
         """Sends the client's request to the engine. ``routed`` is the stand-in as SMG has sent it."""
         if self.stream is not None:
-            return Outcome(400)  # after a timeout; a second answer cannot follow half of the first
+            return AttemptReport(400)  # after a timeout; a second answer cannot follow half of the first
         if engine.role == "prefill" and self._request.route not in GENERATING_ROUTES:
-            return Outcome(200)  # nothing is handed over, so the decode engine answers alone
+            return AttemptReport(200)  # nothing is handed over, so the decode engine answers alone
         if engine.role == "both":
             engine, routed = await self._follow_adapter(engine, routed)
         self.engine_names.append(engine.name)
@@ -146,20 +146,20 @@ class Exchange:
         engine = await self._engines.find_adapter(chosen, self._request.model)
         return engine, routed if engine is chosen else {}  # a rank was chosen for the other engine
 
-    async def _take(self, engine: Engine, answer: aiohttp.ClientResponse, *, handover: str) -> Outcome:
+    async def _take(self, engine: Engine, answer: aiohttp.ClientResponse, *, handover: str) -> AttemptReport:
         has_succeeded = answer.status < 300
         if engine.role == "prefill" and has_succeeded:
             self._prefill_begun[handover].set()
             body = await answer.read()
-            return Outcome(200) if answer.content_type == _STREAM_TYPE else Outcome(200, body)
+            return AttemptReport(200) if answer.content_type == _STREAM_TYPE else AttemptReport(200, body)
         if has_succeeded and handover:
             # Both engines were called at once. If prefill fails, SMG ends this call and can still try another pair.
             await self._prefill_begun[handover].wait()
         headers = copy_headers(answer.headers)
         headers[_ROUTED_TO] = engine.url
         if not has_succeeded or answer.content_type != _STREAM_TYPE:
-            self.answer = Answer(answer.status, headers, await answer.read())
-            return Outcome(200 if answer.status < 400 else answer.status)
+            self.answer = WholeAnswer(answer.status, headers, await answer.read())
+            return AttemptReport(200 if answer.status < 400 else answer.status)
         headers[REQUEST_ID] = self._request_id
         self.stream = stream = web.StreamResponse(status=answer.status, headers=headers)
         if self.closes_connection:
@@ -170,8 +170,8 @@ class Exchange:
             while data := await answer.content.readany():
                 await stream.write(data)
             self.has_ended = True
-        return Outcome(200)
+        return AttemptReport(200)
 
-    def _fail(self, refusal: RefusalError) -> Outcome:
+    def _fail(self, refusal: RefusalError) -> AttemptReport:
         self.answer = answer_refusal(refusal)
-        return Outcome(refusal.status)
+        return AttemptReport(refusal.status)

@@ -14,7 +14,7 @@ from aiohttp import web
 
 from kvtierd.base.secrets.client_keys import ClientKey, digest_key
 from kvtierd.gateway.relay.engines import ENGINE_ERRORS, MODELS_ROUTE, Engines
-from kvtierd.gateway.relay.exchange import REQUEST_ID, Answer, Exchange, answer_refusal
+from kvtierd.gateway.relay.exchange import REQUEST_ID, Exchange, WholeAnswer, answer_refusal
 from kvtierd.gateway.relay.request_log import LogEntry, RequestLog
 from kvtierd.gateway.relay.routes import (
     INFERENCE_ROUTES,
@@ -61,7 +61,7 @@ class Front:
         self._max_body_bytes: int = options["max_payload_size"]
         self._free_bytes = max(MIN_BUFFER_BYTES, 4 * self._max_body_bytes)
         self._read_keys: Callable[[], Sequence[ClientKey]] | None = None
-        self._finishing: set[asyncio.Task[Answer]] = set()
+        self._finishing: set[asyncio.Task[WholeAnswer]] = set()
 
     def retire(self, read_keys: Callable[[], Sequence[ClientKey]]) -> None:
         """From now on each answer closes its connection, and the keys are those that ``read_keys`` finds."""
@@ -188,7 +188,7 @@ class Front:
 
     async def _route(
         self, exchange: Exchange, route: str, stand_in: bytes, routing_key: str | None, entry: LogEntry
-    ) -> Answer:
+    ) -> WholeAnswer:
         """Gives SMG the stand-in, and returns its answer, which comes when the exchange's last attempt has ended."""
         with self._proxy.expect(exchange) as ticket:
             headers = {REQUEST_ID: ticket} | ({_ROUTING_KEY: routing_key} if routing_key else {})
@@ -206,7 +206,7 @@ class Front:
                     entry.error = "" if exchange.has_ended else "client_left"
                 raise
 
-    async def _ask_smg(self, route: str, headers: dict[str, str], stand_in: bytes) -> Answer:
+    async def _ask_smg(self, route: str, headers: dict[str, str], stand_in: bytes) -> WholeAnswer:
         try:
             return await self._smg.route(route, headers, stand_in)
         except ENGINE_ERRORS:
@@ -262,5 +262,5 @@ def _unknown_model() -> RefusalError:
     return RefusalError(404, "model_not_found", "no such model; GET /v1/models lists them")
 
 
-def _answer_without_smg() -> Answer:
+def _answer_without_smg() -> WholeAnswer:
     return answer_refusal(RefusalError(503, "router_failed", "the gateway's router does not answer"))

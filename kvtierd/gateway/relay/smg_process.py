@@ -16,7 +16,7 @@ from kvtierd.base.extras import install_hint
 from kvtierd.base.secrets.files import new_secret
 from kvtierd.gateway.relay.config import EngineList, StartError
 from kvtierd.gateway.relay.engines import ENGINE_ERRORS, open_session
-from kvtierd.gateway.relay.exchange import Answer, copy_headers
+from kvtierd.gateway.relay.exchange import WholeAnswer, copy_headers
 
 LOOPBACK = "127.0.0.1"
 WORKERS_SECONDS = 15.0  # a start waits this long for the listed workers
@@ -97,11 +97,11 @@ class SmgProcess:
                     return
             await asyncio.sleep(0.02)
 
-    async def ask(self, method: str, path: str) -> Answer:
+    async def ask(self, method: str, path: str) -> WholeAnswer:
         """Calls SMG's control plane. Raises one of ``ENGINE_ERRORS``, as do the other calls."""
         return await self._call(method, self._url + path, {"Authorization": f"Bearer {self.admin_key}"})
 
-    async def route(self, route: str, headers: Mapping[str, str], stand_in: bytes) -> Answer:
+    async def route(self, route: str, headers: Mapping[str, str], stand_in: bytes) -> WholeAnswer:
         own = {"Authorization": f"Bearer {self._key}", "Content-Type": "application/json"}
         return await self._call("POST", self._url + route, {**headers, **own}, stand_in)
 
@@ -112,9 +112,9 @@ class SmgProcess:
 
     async def _call(
         self, method: str, url: str, headers: Mapping[str, str], body: bytes | None = None
-    ) -> Answer:
+    ) -> WholeAnswer:
         async with self._session.request(method, url, headers=headers, data=body) as answer:
-            return Answer(answer.status, copy_headers(answer.headers), await answer.read())
+            return WholeAnswer(answer.status, copy_headers(answer.headers), await answer.read())
 
 
 def _reserve_port() -> socket.socket:

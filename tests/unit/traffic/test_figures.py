@@ -18,28 +18,19 @@ from kvtierd.traffic.counts import counter_increase, engine_responses, responses
 from kvtierd.traffic.figures import add_outage, model_rows, problem_of, truncate_traffic
 from kvtierd.traffic.gateway_source import GatewayTraffic, ModelEngines
 
-# As SMG 1.13 counted 4 good requests, 3 too long ones, 11 without an engine, and 14 that named no served model.
-SMG = """smg_http_responses_total{path="/v1/completions",status_code="400",error_code="missing_required_parameter"} 1
-smg_http_responses_total{path="/v1/completions",status_code="503",error_code=""} 9
-smg_http_responses_total{path="/v1/completions",status_code="404",error_code="model_not_found"} 5
-smg_http_responses_total{path="/v1/completions",status_code="401",error_code=""} 7
-smg_http_responses_total{path="other",status_code="404",error_code="unknown_url"} 1
-smg_http_responses_total{path="/v1/completions",status_code="503",error_code="no_available_workers"} 2
-smg_http_responses_total{path="/v1/completions",status_code="200",error_code=""} 4
-smg_http_responses_total{path="/v1/completions",status_code="400",error_code=""} 3
-smg_http_responses_total{path="/v1/models",status_code="200",error_code=""} 50
-smg_router_request_errors_total{model="other",error_type="no_workers"} 5
-smg_router_request_errors_total{model="chat",error_type="unavailable"} 2
-smg_router_request_errors_total{model="chat",error_type="validation_error"} 3
-smg_router_requests_total{model="other",streaming="true"} 5
-smg_router_requests_total{model="chat",streaming="true"} 16
-smg_router_requests_total{model="chat",streaming="false"} 2
-smg_router_request_duration_seconds_count{model="chat"} 4
+# 4 good requests, 3 too long ones, 11 without an engine, and 14 that named no served model.
+SMG = """smg_http_responses_total{path="/v1/completions",status_code="400",error_code="invalid_json",model=""} 1
+smg_http_responses_total{path="/v1/completions",status_code="404",error_code="model_not_found",model=""} 5
+smg_http_responses_total{path="/v1/completions",status_code="401",error_code="invalid_api_key",model=""} 7
+smg_http_responses_total{path="other",status_code="404",error_code="route_not_found",model=""} 1
+smg_http_responses_total{path="/v1/completions",status_code="503",error_code="no_available_workers",model="chat"} 11
+smg_http_responses_total{path="/v1/completions",status_code="200",error_code="",model="chat"} 4
+smg_http_responses_total{path="/v1/completions",status_code="400",error_code="",model="chat"} 3
+smg_http_responses_total{path="/v1/models",status_code="200",error_code="",model=""} 50
 """
 
-
-OWN_REFUSALS = """smg_http_responses_total{path="/v1/completions",status_code="429",error_code=""} 20
-smg_http_responses_total{path="/v1/completions",status_code="413",error_code=""} 2
+OWN_REFUSALS = """smg_http_responses_total{path="/v1/completions",status_code="429",error_code="",model=""} 20
+smg_http_responses_total{path="/v1/completions",status_code="413",error_code="body_too_large",model=""} 2
 """
 
 
