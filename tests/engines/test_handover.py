@@ -85,6 +85,15 @@ def test_each_api_is_handed_over(lab, path, fields, count_field, count):
     assert json.loads(answer)["usage"][count_field] == count
 
 
+@pytest.mark.parametrize("is_streamed", [False, True], ids=["whole", "stream"])
+def test_the_answer_has_the_log_probabilities_of_the_prompt(lab, is_streamed):
+    tokens = [5, 6, 7, 8, 9 + is_streamed]
+    fields = {"return_logprob": True, "logprob_start_len": 0, "sampling_params": {"max_new_tokens": 2}}
+    answer = lab.gateway.request("POST", "/generate", {"input_ids": tokens, "stream": is_streamed, **fields})
+    last = answer.split(b"data: ")[-2] if is_streamed else answer
+    assert [token for _, token, _ in json.loads(last)["meta_info"]["input_token_logprobs"]] == tokens
+
+
 def test_verify_proves_the_pool_and_the_handover_with_its_defaults(lab):
     assert "L3 gave back what was put into it" in kvtierctl(lab.node, "verify", "prefill", "--yes")
     assert "KV is handed over" in kvtierctl(lab.node, "verify", "--handover")

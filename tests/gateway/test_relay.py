@@ -227,7 +227,7 @@ def test_dialogues_stay_with_the_engine_that_has_their_prefix(gateway):
     gateway.write(DRIVER.render_workers([gateway.worker, worker]))
     gateway.start()
     for turns in range(1, 5):
-        for topic in "abcdef":
+        for topic in "abcdefghijklmnopqrstuvwx":
             messages = [
                 {"role": "user", "content": topic * 500},
                 *[{"role": "user", "content": "more"}] * turns,

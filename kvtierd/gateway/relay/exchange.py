@@ -14,6 +14,7 @@ from multidict import CIMultiDict, MultiMapping
 
 from kvtierd.gateway.relay.config import Engine
 from kvtierd.gateway.relay.engines import CONNECT_ERRORS, ENGINE_ERRORS, Engines
+from kvtierd.gateway.relay.prompt_logprobs import PromptLogprobs
 from kvtierd.gateway.relay.routes import (
     GENERATING_ROUTES,
     RANK_FIELDS,
@@ -98,6 +99,7 @@ class Exchange:
         self._request_id = request_id
         self._engines = engines
         self._has_key = has_key
+        self._prompt_logprobs: PromptLogprobs | None = None
         self._prefill_begun: dict[str, asyncio.Event] = collections.defaultdict(asyncio.Event)  # by handover
 
     async def attempt(self, engine: Engine, routed: Fields) -> AttemptReport:
@@ -109,9 +111,8 @@ class Exchange:
         if engine.role == "both":
             engine, routed = await self._follow_adapter(engine, routed)
         self.engine_names.append(engine.name)
-        body = make_engine_body(
-            self._request, routed, model=self._engines.name_for(engine, self._request.model)
-        )
+        model = self._engines.name_for(engine, self._request.model)
+        body = make_engine_body(self._request, routed, model=model, is_prefill=engine.role == "prefill")
         # For SGLang, a client's header would outweigh the rank that SMG has chosen.
         left_out = _NOT_FOR_ENGINES if RANK_FIELDS.isdisjoint(routed) else _NOT_FOR_ENGINES | RANK_HEADERS
         headers = copy_headers(self._client.headers, left_out)
@@ -149,16 +150,18 @@ class Exchange:
     async def _take(self, engine: Engine, answer: aiohttp.ClientResponse, *, handover: str) -> AttemptReport:
         has_succeeded = answer.status < 300
         if engine.role == "prefill" and has_succeeded:
-            self._prefill_begun[handover].set()
-            body = await answer.read()
-            return AttemptReport(200) if answer.content_type == _STREAM_TYPE else AttemptReport(200, body)
+            return await self._take_prefill(answer, handover)
         if has_succeeded and handover:
             # Both engines were called at once. If prefill fails, SMG ends this call and can still try another pair.
             await self._prefill_begun[handover].wait()
         headers = copy_headers(answer.headers)
         headers[_ROUTED_TO] = engine.url
+        logprobs = self._prompt_logprobs
         if not has_succeeded or answer.content_type != _STREAM_TYPE:
-            self.answer = WholeAnswer(answer.status, headers, await answer.read())
+            body = await answer.read()
+            self.answer = WholeAnswer(
+                answer.status, headers, logprobs.add_to_answer(body) if logprobs else body
+            )
             return AttemptReport(200 if answer.status < 400 else answer.status)
         headers[REQUEST_ID] = self._request_id
         self.stream = stream = web.StreamResponse(status=answer.status, headers=headers)
@@ -168,9 +171,17 @@ class Exchange:
         with contextlib.suppress(*ENGINE_ERRORS):
             await stream.prepare(self._client)
             while data := await answer.content.readany():
-                await stream.write(data)
+                await stream.write(logprobs.add_to_stream(data) if logprobs else data)
             self.has_ended = True
         return AttemptReport(200)
+
+    async def _take_prefill(self, answer: aiohttp.ClientResponse, handover: str) -> AttemptReport:
+        """Lets decode's answer pass, and gives SMG what it needs for vLLM's handover."""
+        if self._request.asks_for_prompt_logprobs:
+            self._prompt_logprobs = PromptLogprobs(await answer.read())
+        self._prefill_begun[handover].set()
+        body = await answer.read()
+        return AttemptReport(200) if answer.content_type == _STREAM_TYPE else AttemptReport(200, body)
 
     def _fail(self, refusal: RefusalError) -> AttemptReport:
         self.answer = answer_refusal(refusal)

@@ -159,13 +159,13 @@ class Front:
     async def _infer(self, client: web.BaseRequest, entry: LogEntry) -> web.StreamResponse:
         refuse_handover_headers(client.headers)
         async with self._hold_body(client) as body:
-            request = parse_request(client.path, body, is_disaggregated=self._is_disaggregated)
+            request = parse_request(client.path, body)
             served_name = await self._engines.find_served_name(request.model)
             entry.served_name = served_name or ""
             entry.model = request.model if self._engines.has_name(request.model) else entry.served_name
             # An engine that tells no name takes any. SMG logs a name that it lacks, so it never gets a client's.
             route, stand_in = make_stand_in(
-                request, served_name or "unknown", is_disaggregated=self._is_disaggregated
+                request, served_name or "(none)", is_disaggregated=self._is_disaggregated
             )
             exchange = Exchange(client, request, entry.id, self._engines, has_key=bool(self._names))
             exchange.closes_connection = self._read_keys is not None

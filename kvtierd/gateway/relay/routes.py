@@ -65,8 +65,12 @@ class InferenceRequest:
         model = self.fields.get("model")
         return model if isinstance(model, str) else ""
 
+    @property
+    def asks_for_prompt_logprobs(self) -> bool:
+        return self.route == "/generate" and bool(self.fields.get("return_logprob"))
 
-def parse_request(route: str, body: bytes, *, is_disaggregated: bool) -> InferenceRequest:
+
+def parse_request(route: str, body: bytes) -> InferenceRequest:
     """Raises ``RefusalError`` for a body that is no JSON object, or that must not pass."""
     if route in FORM_ROUTES:
         model = _FORM_MODEL.search(body)
@@ -82,13 +86,6 @@ def parse_request(route: str, body: bytes, *, is_disaggregated: bool) -> Inferen
             found := [name for name in HANDOVER_FIELDS if table.get(name) is not None]
         ):
             raise RefusalError(400, "handover_field", f"only the gateway sets {min(found)}; leave it out")
-    asks_for_prompt_logprobs = fields.get("return_logprob") and fields.get("logprob_start_len") not in (
-        None,
-        -1,
-    )
-    if is_disaggregated and asks_for_prompt_logprobs:
-        message = "a decode engine has no log-probabilities of the prompt; leave logprob_start_len out"
-        raise RefusalError(400, "prompt_logprobs", message)
     return InferenceRequest(route, body, fields)
 
 
@@ -140,7 +137,9 @@ def _count_prompts(fields: Fields) -> int:
     return len(prompt) if is_batch else 0  # type: ignore[arg-type]
 
 
-def make_engine_body(request: InferenceRequest, routed: Fields, *, model: str = "") -> bytes:
+def make_engine_body(
+    request: InferenceRequest, routed: Fields, *, model: str = "", is_prefill: bool = False
+) -> bytes:
     """Returns the client's body, with the rank and the handover that SMG has put into the stand-in.
 
     ``model`` replaces the client's name for it. Without any of these, the bytes are the client's.
@@ -152,6 +151,8 @@ def make_engine_body(request: InferenceRequest, routed: Fields, *, model: str = 
         added = {}
     if model:
         added["model"] = model
+    if is_prefill and request.asks_for_prompt_logprobs:
+        added["stream"] = False  # they are read from its whole answer
     # SMG sets a limit only where a prefill engine is to compute the prompt and no more.
     is_prefill_only = "max_tokens" in routed or "max_completion_tokens" in routed
     if not added and not is_prefill_only:

@@ -6,11 +6,12 @@ import os
 import pytest
 
 from kvtierd.gateway.relay import request_log
+from kvtierd.gateway.relay.prompt_logprobs import PromptLogprobs
 from kvtierd.gateway.relay.routes import CHAT, RefusalError, make_engine_body, make_stand_in, parse_request
 
 
-def parse(route="/v1/completions", is_disaggregated=False, **fields):
-    return parse_request(route, json.dumps(fields).encode(), is_disaggregated=is_disaggregated)
+def parse(route="/v1/completions", **fields):
+    return parse_request(route, json.dumps(fields).encode())
 
 
 @pytest.mark.parametrize(
@@ -27,15 +28,18 @@ def parse(route="/v1/completions", is_disaggregated=False, **fields):
 )
 def test_what_is_no_request_or_sets_a_handover_is_refused(body):
     with pytest.raises(RefusalError) as raised:
-        parse_request(CHAT, body, is_disaggregated=False)
+        parse_request(CHAT, body)
     assert raised.value.status == 400
 
 
-def test_the_prompts_log_probabilities_are_refused_only_with_a_handover():
-    asked = {"return_logprob": True, "logprob_start_len": 0, "kv_transfer_params": None}
-    assert parse("/generate", **asked).fields == asked
-    with pytest.raises(RefusalError, match="logprob_start_len"):
-        parse("/generate", is_disaggregated=True, **asked)
+def test_each_prompt_of_a_batch_gets_its_log_probabilities_however_the_stream_is_cut():
+    logprobs = PromptLogprobs(
+        json.dumps([{"meta_info": {"input_token_logprobs": [n]}} for n in (7, 8)]).encode()
+    )
+    stream = b'data: {"index": 1, "meta_info": {}}\n\ndata: [DONE]\n\n'
+    passed = b"".join(logprobs.add_to_stream(bytes([byte])) for byte in stream)
+    assert passed == stream.replace(b"{}", b'{"input_token_logprobs": [8]}')
+    assert logprobs.add_to_answer(b'{"error": "own"}') == b'{"error": "own"}'
 
 
 @pytest.mark.parametrize(
