@@ -303,8 +303,8 @@ def test_the_next_host_tries_a_change_when_the_first_dies_in_the_middle(lab, is_
     good = lab.copy.read_text()
     before = lab.pids()
     lab.edit({"engine": {"ref": {"env": {"OPTION": f"5 {is_bad}"}}}})
-    if is_bad:
-        lab.edit(CANNOT_START)
+    if is_bad:  # a value that has failed before would be halted on b
+        lab.edit({"engine": {"ref": {"env": {"PYTHONMALLOC": "tcmalloc"}}}})
     command = lab.start("apply", "--cluster", *QUICKLY, "--rollback")
     # Once its engine is drained, or the streams that it cuts would fail.
     wait_until(lambda: lab["a"].pid("engine-ref") != before["a"], 60, lab.told)
