@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import http.client
 import json
 import urllib.request
 from collections.abc import Iterator
@@ -10,8 +12,7 @@ import pytest
 
 from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import Load, errors, reference_texts
-from tests.support.gateway_lab import GatewayNode, replace_gateway
-from tests.support.waiting import wait_until
+from tests.support.gateway_lab import GatewayNode, replace_gateway, smg_process
 
 pytestmark = [pytest.mark.cluster, pytest.mark.real, pytest.mark.timeout(300)]
 
@@ -42,35 +43,30 @@ def test_no_request_fails_while_engines_daemon_and_gateway_are_replaced(node: Ga
     assert before.isdisjoint(node.pid(unit) for unit in units)
 
 
-def test_a_worker_that_kvtierd_did_not_list_is_removed_and_reported() -> None:
-    with GatewayNode(count=1) as node:
+def test_a_worker_that_kvtierd_did_not_list_gets_no_request() -> None:
+    with GatewayNode({"gateway": {"policy": "round_robin"}}, count=1) as node:
         (key_file,) = node.directory.rglob("gateway/admin.key")
         headers = {
             "Authorization": f"Bearer {key_file.read_text().strip()}",
             "Content-Type": "application/json",
         }
-
-        def call(body: object = None) -> dict:
-            request = urllib.request.Request(
-                f"{node.url}/workers", body and json.dumps(body).encode(), headers
-            )
-            with urllib.request.urlopen(request, timeout=30) as answer:
-                return json.load(answer)
-
-        (listed,) = call()["workers"]
         # The node's own engine by another name.
-        stranger = listed["url"].replace("127.0.0.1", "localhost")
-        call({"url": stranger})
+        stranger = node.engines["ref"].replace("127.0.0.1", "localhost")
 
-        def reports() -> list[str]:
-            return [
-                event.message for event in node.client.events() if event.kind == "gateway.unlisted-worker"
-            ]
+        def add_stranger(port: int) -> int:
+            with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)) as connection:
+                connection.request("POST", "/workers", json.dumps({"url": stranger}), headers)
+                return connection.getresponse().status
 
-        (message,) = wait_until(reports, 60, "the worker is reported")
-        assert f"{stranger}; it is removed" in message
-        wait_until(
-            lambda: [w["url"] for w in call()["workers"]] == [listed["url"]],
-            30,
-            "only the listed one is left",
-        )
+        assert add_stranger(node.read_settings()["gateway"]["port"]) == 404
+        (smg,) = smg_process(node).children()
+        inner_ports = [each.laddr.port for each in smg.net_connections() if each.status == "LISTEN"]
+        assert 202 in map(add_stranger, inner_ports)
+
+        with Load(node.url, reference_texts(node.engines["ref"]), clients=1, pause_seconds=0.2) as load:
+            load.wait_for_more(25)
+        assert errors(load.answers) == []
+        request = urllib.request.Request(f"{node.url}/workers", headers=headers)
+        with urllib.request.urlopen(request, timeout=30) as answer:
+            workers = json.load(answer)["workers"]
+        assert [worker["url"] for worker in workers if worker["status"] == "ready"] == [node.engines["ref"]]
