@@ -49,8 +49,12 @@ def test_blocks_are_shared_by_weights_not_by_path(tmp_path):
         write_model(models["ref"], tuned=True)
         node.stop_daemon()
         node.start_daemon()
-        node.wait_ready()
-        status = node.status()
+
+        def has_only_stale_weights(status):
+            is_ready = all(unit.state == "ready" for unit in status.units)
+            return is_ready and [each.code for each in status.problem_records] == ["engine.stale-weights"]
+
+        status = node.wait_for("the overwritten weights to be named", has_only_stale_weights)
         assert [(u.name, u.stale, u.restarts) for u in status.units if u.stale or u.restarts] == []
         assert ask("ref") == (legal, True)  # it keeps the keys of the weights that it has loaded
         node.restart_engine()
