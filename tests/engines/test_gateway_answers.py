@@ -40,7 +40,7 @@ CHAT_TEMPLATE = (
 )
 # Ids and times. An event's number depends on how many tokens the engine has put into each event before it.
 VARYING_FIELD = re.compile(
-    r"(item_|request_)?id|created|\w+_(at|ts|time|latency)|decode_throughput|sequence_number"
+    r"(item_|request_)?id|created|\w+_(at|ts|time|latency|queue|wait)|(before|after)_\w+|decode_throughput|sequence_number"
 )
 
 pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
