@@ -265,7 +265,10 @@ class TrafficMonitor:
     def _is_replacement_planned(self, lost: _LostAddress) -> bool:
         """Returns whether a gateway with the same scheme and port, or an engine on any node, will take the clients."""
         if lost.is_gateway:
-            return _scheme_and_port(lost.url) == _scheme_and_port(self._gateway_url)
+            plan = self._node.plan
+            planned_url = plan.gateway.url if plan is not None and plan.gateway is not None else ""
+            # The plan is ahead of the last update.
+            return _scheme_and_port(lost.url) == _scheme_and_port(self._gateway_url or planned_url)
         if any(source.model == lost.model for source in self._engines.values()):
             return True
         return can_replace(self._roles_elsewhere(lost.model), lost.role)

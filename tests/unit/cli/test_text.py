@@ -77,6 +77,8 @@ class Texts(dict):
     def __init__(self, text, **more):
         super().__init__(more, state="failed", policy_json='{"dry_run": true}', adjustments_json="{}")
         self._text = text.encode("utf-8", "replace").decode()  # as gRPC takes it
+        row = {"number": 1, "author": "a", "at_unix_seconds": 1, "changes": [self._text], "outcome": "taken"}
+        self["history_json"] = json.dumps({"rows": [row]})
 
     def get(self, name, default=None):
         return super().get(name, self._text)
