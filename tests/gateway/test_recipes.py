@@ -347,6 +347,8 @@ def replace_a_host(lab, no_request_fails):
     lab["host-c"].kill_host()
     lab.members.remove("host-c")
     lab.voters = ["host-a", "host-b", "host-e"]
+    lab.copy.write_text(re.sub(r'(?s)\[\[engine]]\nname = "b".*?\nport = \d+\n', "", lab.copy.read_text()))
+    lab.type(f"ca$ kvtierctl apply --cluster --wait --window 0 --retire {lab.weights / 'coder'}")
     lab.settle(pool_mib=288, workers=3)
     before = lab.pids()
     with no_request_fails():
