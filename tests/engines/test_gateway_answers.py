@@ -40,8 +40,10 @@ CHAT_TEMPLATE = (
 )
 # Ids and times. An event's number depends on how many tokens the engine has put into each event before it.
 VARYING_FIELD = re.compile(
-    r"(item_|request_)?id|created|\w+_(at|ts|time|latency|queue|wait)|(before|after)_\w+|decode_throughput|sequence_number"
+    r"(item_|request_)?id|created|\w+_(at|ts|time|latency)|decode_throughput|sequence_number"
 )
+# SGLang reports each of these times only if its clocks happen to be in order.
+PHASE_FIELDS = {"before_queue", "other_queue", "storage_prefetch_wait", "prefill_latency", "after_prefill"}
 
 pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
 
@@ -421,6 +423,8 @@ def flatten(value, place="body"):
         return {place: value}
     leaves = {}
     for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+        if key in PHASE_FIELDS:
+            continue
         if VARYING_FIELD.fullmatch(str(key)):
             leaves[f"{place}.{key}"] = type(item).__name__
         else:
