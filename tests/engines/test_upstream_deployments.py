@@ -5,6 +5,7 @@ import json
 import re
 import shlex
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -141,7 +142,9 @@ async def list_doctors_failures(found, driver, version):
     rules = [
         rule for name, rule in driver.command_rules.items() if name != "sglang-storage"
     ]  # that asks the host
-    outcomes = [outcome for rule in rules async for outcome in rule([line], None)]
+    host = Inventory.model_validate_json((INVENTORIES / "a3-16dies.json").read_bytes())
+    context = mock.Mock(settings=None, inventory=mock.AsyncMock(return_value=host))
+    outcomes = [outcome for rule in rules async for outcome in rule([line], context)]
     return [f"doctor: {outcome.found}" for outcome in outcomes if outcome.severity == "fail"]
 
 

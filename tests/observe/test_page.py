@@ -18,7 +18,7 @@ from kvtierd.cluster.membership import ClusterState
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.export.exporter import Exporter, ListenAddress
 from kvtierd.daemon.export.status import ClusterOverview
-from kvtierd.daemon.verbs.cluster_status import cluster_message
+from kvtierd.daemon.verbs.cluster_status import ASK_SECONDS, cluster_message
 from kvtierd.observe.snapshot import PoolWindow, TierWindow
 from kvtierd.pool.state_machine import PoolView
 from kvtierd.units.unit_state import UnitState
@@ -27,6 +27,8 @@ from tests.support.browser import HAS_CHROMIUM, NO_CHROMIUM, browser
 from tests.support.cluster_samples import healthy_peers, healthy_summaries
 from tests.support.full_snapshot import NOW, UNIX, full, pool, snapshot, unit
 from tests.unit.workload.report.sample_runs import COLD, WARM, result, run_directory
+
+NO_ANSWER_ADVICE = "check that host, and systemctl status kvtierd there"
 
 pytestmark = pytest.mark.skipif(not HAS_CHROMIUM, reason=NO_CHROMIUM)
 EVIL = "<img src=x onerror=\"document.title='pwned'\"><script>document.title='pwned'</script>&amp;"
@@ -199,9 +201,8 @@ def workers(*rows):
 
 @pytest.mark.parametrize("width", [1200, 500])
 async def test_a_cluster_in_trouble_with_two_models(tmp_path, width):
-    peers, summaries = healthy_peers(4), healthy_summaries(4) | {"n4": None}
-    peers.peers[2].problem, peers.peers[3].version = "there is no route to it", "0.2.0"
-    del summaries["n3"]
+    peers, summaries = healthy_peers(4), healthy_summaries(2)
+    peers.peers[2].problem = "there is no route to it"
     summaries["n2"].engines_ready, summaries["n2"].pool_bytes = 1, 0
     summaries["n2"].problems.add(message="engine-b has failed for good: " + "/a/long/path" * 12)
     listed = workers(
@@ -222,16 +223,16 @@ async def test_a_cluster_in_trouble_with_two_models(tmp_path, width):
         )
         assert await page.texts("#well:not([hidden]), #problems li") == [
             f"n2: {summaries['n2'].problems[0].message}",
-            "n3: there is no route to it",
-            "n4: kvtierd 0.2.0 is too old to tell its status; run kvtierctl status there",
+            f"n3: there is no route to it; {NO_ANSWER_ADVICE}",
+            f"n4: no answer within {ASK_SECONDS:g} s; {NO_ANSWER_ADVICE}",
             "the gateway has no engine for code",
             "other nodes need attention: n2, n3, n4 (see Nodes)",
         ]
         assert [row[:52] for row in await page.texts("#nodes tr")] == [
             "n1 (here) master ok 2 of 2 256 GiB",
             "n2 follower problems 1 of 2 0 B of 256 GiB engine-b ",
-            "n3 follower no answer ? ? there is no route to it",
-            "n4 follower (observer) too old ? ? kvtierd 0.2.0 is ",
+            "n3 follower no answer ? ? there is no route to it; c",
+            "n4 follower (observer) no answer ? ? no answer withi",
         ]
         assert [row.split()[:5] for row in await page.texts("#workers tr")] == [
             ["chat", "decode", "engine-a", "n2", "in"],
@@ -326,7 +327,7 @@ async def test_a_half_finished_change_and_stopped_hosts_are_notes(tmp_path):
         ]  # as ``full`` has it
         assert set(await page.texts("#notes li")) >= {
             "note: the engines of chat differ in args.max-model-len: set (n1), not set (n2)",
-            "note: other nodes have unapplied settings or restarts to finish: n2 (see Nodes)",
+            "note: other nodes are paused, or have a change to finish: n2 (see Nodes)",
             "note: stopped on purpose: n4, n3 (see Nodes)",
         }
         assert await page.texts("#nodes td:nth-child(3)") == ["ok", "stopped", "ok", "stopped"]

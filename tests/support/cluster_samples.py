@@ -35,7 +35,7 @@ def healthy_peers(count: int = 3) -> pb.PeersReply:
     return reply
 
 
-def healthy_summaries(count: int = 3) -> dict[str, NodeSummary | None]:
+def healthy_summaries(count: int = 3) -> dict[str, NodeSummary]:
     """What each node answers: two engines and 256 GiB of the pool."""
     tiers = [
         {"name": "L1", "query_tokens": 4_000_000, "hit_tokens": 1_248_000},
