@@ -66,7 +66,6 @@ class LocalGateway:
     Attributes:
         save_problem: Why the reports could not be saved for the next daemon.
         placeholders: They stand in for models without an engine at a plugin's gateway.
-        old_key_lines: Those of the clients' key file from before each line was a key.
         traffic: The gateway's clients, for the answers to the nodes. The traffic monitor sets it.
         routed: The ids of the workers that the gateway has last named; ``None`` until it has answered.
         further_ranks: How many of the gateway's own workers were then the second or a later rank of an engine.
@@ -94,7 +93,7 @@ class LocalGateway:
         self.traffic: pb.Traffic | None = None
         self.routed: Collection[str] | None = None
         self.further_ranks = 0
-        self.old_key_lines = find_old_lines(node.state_dir)
+        self._old_key_lines = find_old_lines(node.state_dir)
 
     @property
     def name(self) -> str:
@@ -299,7 +298,7 @@ class LocalGateway:
         facts = RelayFacts(
             models=sorted(self._known_served_names(plan)),
             engine_keys={worker.url: keys_by_id[worker.id] for worker in workers if worker.id in keys_by_id},
-            old_lines=self.old_key_lines,
+            old_lines=self._old_key_lines,
         )
         spec = self._node.plan.unit(plan.unit or "") if self._node.plan is not None else None
         user = spec.user if spec is not None else None

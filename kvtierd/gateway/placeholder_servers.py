@@ -10,7 +10,8 @@ from collections.abc import Iterable
 from http import HTTPStatus
 from typing import cast
 
-LOOPBACK = "127.0.0.1"
+from kvtierd.plan.network.addresses import LOOPBACK
+
 MAX_MODELS = 64
 RETRY_AFTER_SECONDS = 5
 # Any local user can connect, and must not use up the descriptors or the memory of the process.

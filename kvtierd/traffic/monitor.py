@@ -202,7 +202,7 @@ class TrafficMonitor:
         """
         node = self._node
         local = self._gateway.local
-        url = plan.gateway.url if plan.gateway is not None and plan.gateway.unit else ""
+        url = _planned_gateway_url(plan)
         spec = plan.unit(plan.gateway.unit or "") if plan.gateway is not None else None
         # The probe has the gateway's URL.
         if spec is not None and node.supervisor.running_spec(spec).readiness.probes != spec.readiness.probes:
@@ -265,10 +265,10 @@ class TrafficMonitor:
     def _is_replacement_planned(self, lost: _LostAddress) -> bool:
         """Returns whether a gateway with the same scheme and port, or an engine on any node, will take the clients."""
         if lost.is_gateway:
-            plan = self._node.plan
-            planned_url = plan.gateway.url if plan is not None and plan.gateway is not None else ""
-            # The plan is ahead of the last update.
-            return _scheme_and_port(lost.url) == _scheme_and_port(self._gateway_url or planned_url)
+            url = self._gateway_url or _planned_gateway_url(
+                self._node.plan
+            )  # the plan is ahead of the last update
+            return _scheme_and_port(lost.url) == _scheme_and_port(url)
         if any(source.model == lost.model for source in self._engines.values()):
             return True
         return can_replace(self._roles_elsewhere(lost.model), lost.role)
@@ -410,6 +410,11 @@ class TrafficMonitor:
 
 def _base_url_of(spec: UnitSpec) -> str:
     return (spec.talk.base_url or "") if spec.talk else ""
+
+
+def _planned_gateway_url(plan: NodePlan | None) -> str:
+    """Returns "" if the plan has no gateway on this node."""
+    return plan.gateway.url if plan is not None and plan.gateway is not None and plan.gateway.unit else ""
 
 
 def _scheme_and_port(url: str) -> tuple[str, str]:

@@ -9,14 +9,17 @@ from unittest import mock
 
 import pytest
 
+from kvtierd.checks import CheckContext
 from kvtierd.cli.import_engines import _find_and_convert_engines
 from kvtierd.command_lines.engine import read_line
+from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plugins import load_plugins
 from tests.engines import upstream_commands
 from tests.engines.upstream_commands import Command
 from tests.support.imports import INVENTORIES
 
+A3_HOST = Inventory.model_validate_json((INVENTORIES / "a3-16dies.json").read_bytes())
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
 
 PLUGINS = Path(__file__).parents[2] / "plugins"
@@ -103,11 +106,12 @@ def list_commands(package, version):
 
 def write_inventory(path, driver, version):
     """An A3 whose engine answers as the recording does, since only an engine's own answer can refuse an option."""
-    host = Inventory.model_validate_json((INVENTORIES / "a3-16dies.json").read_bytes())
-    (install,) = host.memcache
+    (install,) = A3_HOST.memcache
     answer = driver.profile(version).recorded.model_copy(update={"recorded": False, "place": install.python})
     install = install.model_copy(update={"packages": {driver.package: version}})
-    path.write_text(host.model_copy(update={"memcache": (install,), "engines": (answer,)}).model_dump_json())
+    path.write_text(
+        A3_HOST.model_copy(update={"memcache": (install,), "engines": (answer,)}).model_dump_json()
+    )
     return path
 
 
@@ -142,8 +146,7 @@ async def list_doctors_failures(found, driver, version):
     rules = [
         rule for name, rule in driver.command_rules.items() if name != "sglang-storage"
     ]  # that asks the host
-    host = Inventory.model_validate_json((INVENTORIES / "a3-16dies.json").read_bytes())
-    context = mock.Mock(settings=None, inventory=mock.AsyncMock(return_value=host))
+    context = CheckContext(HostView(), inventory=mock.AsyncMock(return_value=A3_HOST))
     outcomes = [outcome for rule in rules async for outcome in rule([line], context)]
     return [f"doctor: {outcome.found}" for outcome in outcomes if outcome.severity == "fail"]
 

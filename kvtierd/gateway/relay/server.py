@@ -22,8 +22,9 @@ from kvtierd.gateway.relay.config import StartError, read_admin_key, read_config
 from kvtierd.gateway.relay.engines import ENGINE_ERRORS, Engines
 from kvtierd.gateway.relay.front import Front
 from kvtierd.gateway.relay.request_log import RequestLog
-from kvtierd.gateway.relay.smg_process import LOOPBACK, SmgProcess
+from kvtierd.gateway.relay.smg_process import SmgProcess
 from kvtierd.gateway.relay.smg_proxy import SmgProxy
+from kvtierd.plan.network.addresses import LOOPBACK
 
 OK = b"ok"  # the launcher expects this word
 BACKLOG = 4096

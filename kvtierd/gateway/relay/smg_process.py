@@ -17,8 +17,8 @@ from kvtierd.base.secrets.files import new_secret
 from kvtierd.gateway.relay.config import EngineList, StartError
 from kvtierd.gateway.relay.engines import ENGINE_ERRORS, open_session
 from kvtierd.gateway.relay.exchange import WholeAnswer, copy_headers
+from kvtierd.plan.network.addresses import LOOPBACK
 
-LOOPBACK = "127.0.0.1"
 WORKERS_SECONDS = 15.0  # a start waits this long for the listed workers
 KEEP_ALIVE_SECONDS = 60.0  # below SMG's own limit
 _PROGRAM = str(Path(__file__).with_name("smg_main.py"))

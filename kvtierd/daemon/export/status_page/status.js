@@ -97,12 +97,14 @@ function otherNodes(s, what, names) {
   const more = others.length > 5 ? ` and ${others.length - 5} more` : "";
   return others.length && `${what}: ${others.slice(0, 5).join(", ")}${more} (see Nodes)`;
 }
+// A node without a mark of maintenance has an empty one.
+function isOut(n) { return Boolean(n.maintenance.text); }
 function clusterNotes(s) {
   const c = s.cluster_status;
   if (!c) return [];
-  const stopped = c.nodes.filter(n => n.stopped && !n.maintenance.text).map(n => n.name);
+  const stopped = c.nodes.filter(n => n.stopped && !isOut(n)).map(n => n.name);
   // This node's own notes name the hosts that are out.
-  const out = c.nodes.filter(n => n.maintenance.text).map(n => n.name);
+  const out = c.nodes.filter(isOut).map(n => n.name);
   return [...c.notes, otherNodes(s, "other nodes are paused, or have a change to finish", c.nodes_with_notes.filter(name => !out.includes(name))),
     otherNodes(s, "stopped on purpose", stopped)].filter(Boolean);
 }
@@ -155,7 +157,7 @@ function showNodes(s) {
   const partial = c.nodes.some(n => n.engines_planned === null) ? " (without the nodes whose figures are unknown)" : "";
   $("cluster").textContent = rates && `Hit rate since the engines started: ${rates}${partial}`;
   fill("nodes", c.nodes.map(n => {
-    const none = n.engines_planned === null && !n.stopped && !n.maintenance.text ? "?" : NONE;
+    const none = n.engines_planned === null && !n.stopped && !isOut(n) ? "?" : NONE;
     const pool = bytes(n.pool_bytes) + (n.pool_bytes === n.planned_pool_bytes ? "" : " of " + bytes(n.planned_pool_bytes));
     const state = n.stopped && n.state !== "maintenance" ? "stopped" : n.state;
     const remarks = el("div");
