@@ -31,6 +31,7 @@ BODY_SECONDS: Final = 300.0
 MIN_BUFFER_BYTES: Final = 1024**3  # for the bodies of all requests together
 _WORKERS_ROUTE: Final = re.compile(r"/workers(/[\w-]+)?", re.ASCII)
 _OWN_ID: Final = re.compile(r"[\w.:-]{1,128}", re.ASCII)
+_MAX_DUMMY_KEY_CHARS: Final = 8  # clients that need no key send one such as "EMPTY"
 _ROUTING_KEY: Final = "X-SMG-Routing-Key"
 
 
@@ -132,10 +133,13 @@ class Front:
     def _choose_id(self, request: web.BaseRequest) -> str:
         """Returns the client's id if it is plain and has no key in it; else a new one."""
         given = request.headers.get(REQUEST_ID, "")
-        secrets_at_hand = filter(None, (_find_key(request), *(each.key for each in self._keys)))
-        if _OWN_ID.fullmatch(given) and not any(len(key) > 8 and key in given for key in secrets_at_hand):
+        if _OWN_ID.fullmatch(given) and not self._has_key_in(given, _find_key(request)):
             return given
         return secrets.token_hex(12)
+
+    def _has_key_in(self, text: str, sent_key: str) -> bool:
+        is_sent_key_secret = len(sent_key) > _MAX_DUMMY_KEY_CHARS
+        return (is_sent_key_secret and sent_key in text) or any(each.key in text for each in self._keys)
 
     def _check_key(self, request: web.BaseRequest, entry: LogEntry) -> str:
         """Returns the digest of the client's key; "" if none is needed. Raises ``RefusalError``."""
