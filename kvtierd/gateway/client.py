@@ -57,14 +57,18 @@ async def scrape_gateway(
 
 
 async def call_gateway(
-    base_url: str, call: HttpCall | None, read: Callable[[bytes], T], timeout_seconds: float
+    base_url: str,
+    call: HttpCall | None,
+    read: Callable[[bytes], T],
+    timeout_seconds: float,
+    read_key: Callable[[str], str] = read_secret,
 ) -> T:
     """Makes a call to the gateway, and returns what ``read`` makes of the body. Raises ``GatewayError``."""
     if not base_url or call is None:
         raise GatewayError("this node runs no gateway", code="gateway.not-here")
     url = base_url + call.path
     try:
-        key = read_secret(call.bearer_file) if call.bearer_file else None
+        key = read_key(call.bearer_file) if call.bearer_file else None
     except (OSError, ValueError) as error:
         raise GatewayError(
             f"the gateway's key cannot be read from {call.bearer_file}",

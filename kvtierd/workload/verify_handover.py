@@ -6,9 +6,10 @@ import asyncio
 import dataclasses
 import json
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from kvtierd.base.http import fetch_text
+from kvtierd.base.secrets.files import read_secret
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.verify.asking import SCRAPE_SECONDS
 from kvtierd.engines.verify.prompts import random_prompt
@@ -47,6 +48,7 @@ async def prove_handover(
     driver: EngineDriver,
     options: ProofOptions,
     key_file: str | None,
+    read_key: Callable[[str], str] = read_secret,
 ) -> HandoverProof:
     """Sends a new prompt through the gateway, and returns how much of it the decode engines' counters show as computed.
 
@@ -80,7 +82,7 @@ async def prove_handover(
     call = HttpCall(path="/v1/completions", body=body, bearer_file=key_file)
     try:
         prompt_tokens = await client.call_gateway(
-            gateway.url, call, _parse_prompt_token_count, options.deadline_seconds
+            gateway.url, call, _parse_prompt_token_count, options.deadline_seconds, read_key
         )
     except client.GatewayRefusedError as error:
         if error.status in {400, 413}:

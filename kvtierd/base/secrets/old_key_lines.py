@@ -6,7 +6,7 @@ import contextlib
 import json
 from pathlib import Path
 
-from kvtierd.base.secrets.client_keys import MAX_FILE_BYTES, OldLines
+from kvtierd.base.secrets.client_keys import MAX_FILE_BYTES, OldLines, read_client_keys
 from kvtierd.base.secrets.files import read_private_file
 
 RELAY_FILE = "relay.json"  # beside the list of workers
@@ -27,3 +27,8 @@ def find_old_lines(state_dir: Path) -> OldLines:
         if key_file := json.loads((directory / "smg.json").read_bytes())["api_key_file"]:
             return OldLines.of(read_private_file(key_file, MAX_FILE_BYTES))
     return OldLines()
+
+
+def read_last_client_key(state_dir: Path, key_file: str) -> str:
+    """Returns a key that this node's gateway takes from the file. Raises ``OSError`` or ``ValueError``."""
+    return read_client_keys(key_file, find_old_lines(state_dir))[-1].key

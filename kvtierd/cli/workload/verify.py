@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import functools
 import json
 import random
 import sys
@@ -237,6 +238,7 @@ def _verify_handover(
     Without ``key_file``, uses the gateway's API key file from the settings. Raises ``WorkloadError`` if this node has
     no gateway, the settings have no prefill or decode engine, or that engine's plugin is not installed.
     """
+    from kvtierd.base.secrets.old_key_lines import read_last_client_key
     from kvtierd.plan.model import NodePlan
     from kvtierd.plugins import load_plugins
     from kvtierd.workload.verify_handover import prove_handover
@@ -256,9 +258,14 @@ def _verify_handover(
         raise WorkloadError(
             "the settings have no decode engine whose plugin is installed here", code="verify.no-decode"
         )
-    written_key = written.gateway.api_key_file if written.gateway else None
-    key = str(key_file.absolute()) if key_file else written_key
-    proof = asyncio.run(prove_handover(plan.gateway, workers, driver, options, key))
+    prove = functools.partial(prove_handover, plan.gateway, workers, driver, options)
+    if key_file:
+        proof = asyncio.run(prove(str(key_file.absolute())))
+    else:
+        teams_file = written.gateway.api_key_file if written.gateway else None
+        proof = asyncio.run(
+            prove(teams_file, functools.partial(read_last_client_key, Path(written.paths.state)))
+        )
     computed = (
         f"the decode engine computed {proof.computed_tokens or 0:,} of {proof.prompt_tokens:,} prompt tokens"
     )

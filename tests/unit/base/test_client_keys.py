@@ -5,7 +5,7 @@ import json
 import pytest
 
 from kvtierd.base.secrets.client_keys import OldLines, find_sleeping_lines, parse_client_keys
-from kvtierd.base.secrets.old_key_lines import find_old_lines
+from kvtierd.base.secrets.old_key_lines import find_old_lines, read_last_client_key
 from kvtierd.gateway.relay.config import RelayFacts
 
 A, B, C = "a" * 32, "b" * 32, "c" * 32
@@ -69,3 +69,10 @@ def test_lines_are_old_only_where_a_gateway_has_run_without_the_record(tmp_path)
     record.chmod(0o600)
     key_file.write_text(f"{text}{C}\n")
     assert find_old_lines(tmp_path) == OldLines.of(text)
+
+
+def test_kvtierctl_finds_a_key_in_a_long_file_that_ends_with_a_comment(tmp_path):
+    others = "".join(f"team-{number}: {number:064}\n" for number in range(100))
+    (key_file := tmp_path / "keys").write_text(f"{others}search:{A}\n# withdrawn: {B}\n")
+    key_file.chmod(0o600)
+    assert read_last_client_key(tmp_path, str(key_file)) == A
