@@ -181,13 +181,16 @@ def test_a_thousand_streams_at_once(record_property: Callable[[str, object], Non
             answers = threads.submit(asyncio.run, crowd())
             try:
                 wait_until(lambda: node.running() == 1000, 30, "all streams are open")
-                resident_bytes = smg_process(node).memory_info().rss
+                relay = smg_process(node)
+                resident_bytes = sum(each.memory_info().rss for each in (relay, *relay.children()))
             finally:
                 node.set_mode("ok")
             failed = errors(answers.result())
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    record_property("1,000 open streams", f"{len(failed)} failed, SMG {resident_bytes >> 20} MiB resident")
+    record_property(
+        "1,000 open streams", f"{len(failed)} failed, relay and SMG {resident_bytes >> 20} MiB resident"
+    )
     assert failed == []
 
 
@@ -209,6 +212,15 @@ def test_verify_tells_whether_kv_is_handed_over(handover: str, code: int) -> Non
 
         node.configure({"engine": {"ref2": None}})  # as in the settings of a prefill host
         assert "routes to no decode engine" in node.kvtierctl("verify", "--handover").stderr
+
+
+def test_verify_takes_a_teams_key_from_the_gateways_file(tmp_path) -> None:
+    (key_file := tmp_path / "gateway.key").write_text(f"search: {'a' * 32}\n# chat has left\n")
+    key_file.chmod(0o600)
+    roles = {"ref": "prefill", "ref2": "decode"}
+    engines = {name: {"role": role, "env": {"HANDOVER": "transfer-params"}} for name, role in roles.items()}
+    with FaultyNode({"engine": engines, "gateway": {"api_key_file": str(key_file)}}) as node:
+        assert "KV is handed over" in kvtierctl(node, "verify", "--handover")
 
 
 def test_an_engine_that_stalls_leaves_the_list_while_another_serves() -> None:
