@@ -265,9 +265,8 @@ class TrafficMonitor:
     def _is_replacement_planned(self, lost: _LostAddress) -> bool:
         """Returns whether a gateway with the same scheme and port, or an engine on any node, will take the clients."""
         if lost.is_gateway:
-            url = self._gateway_url or _planned_gateway_url(
-                self._node.plan
-            )  # the plan is ahead of the last update
+            # A gateway that was just planned is not in ``_gateway_url`` until the next update.
+            url = self._gateway_url or _planned_gateway_url(self._node.plan)
             return _scheme_and_port(lost.url) == _scheme_and_port(url)
         if any(source.model == lost.model for source in self._engines.values()):
             return True
