@@ -91,6 +91,10 @@ async def prove_handover(
         elif error.status == 401:
             error.hint = "give the clients' key with --api-key-file"
         raise
+    except client.GatewayError as error:
+        if error.stable_code == "gateway.no-key":  # its own advice is for the admin key, which kvtierd writes
+            error.hint = "put a client's key into a file of mode 0600, and name that with --api-key-file"
+        raise
     if not counted_urls:
         return HandoverProof(model, prompt_tokens, None)
     deadline = time.monotonic() + COUNTER_LAG_SECONDS

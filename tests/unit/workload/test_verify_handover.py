@@ -25,3 +25,11 @@ async def test_a_refused_request_says_what_to_change(status, advice):
         with raises_code(GatewayError, "gateway.refused", str(status)) as raised:
             await prove_handover(gateway, [decoder], None, ProofOptions(seed=1), None)
     assert advice in raised.value.hint
+
+
+async def test_an_unreadable_key_file_says_how_to_give_another(tmp_path):
+    gateway = SimpleNamespace(url="http://127.0.0.1:1")
+    decoder = pb.GatewayWorker(model="m", role="decode", state="in", handover="bootstrap")
+    with raises_code(GatewayError, "gateway.no-key", "missing.key") as raised:
+        await prove_handover(gateway, [decoder], None, ProofOptions(seed=1), str(tmp_path / "missing.key"))
+    assert "--api-key-file" in raised.value.hint
