@@ -22,12 +22,17 @@ HBM, DRAM, SSD = range(3)  # the media
 Entry = bytes
 # The start of an entry: size, address, rank and medium. The rest of the description changes while the blob lives.
 PLACE = struct.Struct("<QQIH")
+SIZE_FIELD_BYTES = 8
 STATE_AT = PLACE.size  # in an entry
 READABLE = 1  # among the states
 _COUNT = struct.Struct("<Q")
+_ONE = _COUNT.pack(1)
 _LENGTH = struct.Struct("<I")
+_NUMBER_BYTES = {kind: struct.calcsize(kind) for kind in "BHIiQ"}
 _WRITE_OK = 1  # among the actions of BATCH_UPDATE
 _WRITE_FAILED = 2
+_REPLICATE_HEAD = struct.Struct("<iQ")  # of its answer: the result of the whole, and the number of results
+_REPLICATE_RESULTS_AT = FIELDS_AT + _REPLICATE_HEAD.size
 _NO_SUCH_RANK = 0xFFFF_FFFE  # one more stands for any rank
 _NO_OPERATION = 0xFFFF_FFFF_FFFF_FFFF  # a client reports the end of a key of which it has no save open
 _RESPONSE = 2  # the message id of a plain answer
@@ -51,7 +56,7 @@ def writer_rank(operation: int) -> int:
 
 def is_same_block(first: Entry, second: Entry) -> bool:
     """Returns whether both entries name the same key at the same place."""
-    return first[: PLACE.size] == second[: PLACE.size] and first[BLOB_BYTES:] == second[BLOB_BYTES:]
+    return first[:STATE_AT] == second[:STATE_AT] and first[BLOB_BYTES:] == second[BLOB_BYTES:]
 
 
 def replayed_entries(register: bytes) -> list[Entry]:
@@ -70,13 +75,25 @@ def replayed_entries(register: bytes) -> list[Entry]:
 
 
 def replicated_changes(replicate: bytes) -> list[tuple[int, Entry]]:
-    """Returns the (operation, entry) pairs of a REPLICATE request."""
-    fields = _FieldReader(replicate)
-    operations = fields.read_numbers("I")
-    keys = fields.read_strings()
-    blobs = fields.read_blobs()
-    fields.check_end(operations, keys, blobs)
-    return [(operation, blob + key) for operation, key, blob in zip(operations, keys, blobs, strict=True)]
+    """Returns the (operation, entry) pairs of a REPLICATE request: three vectors, of operations, keys and blobs."""
+    # A large pool has about one request for each saved key, so this walks all three at once, and makes no calls of ours.
+    changes = []
+    try:
+        (count,) = _COUNT.unpack_from(replicate, FIELDS_AT)
+        operations_at = FIELDS_AT + _COUNT.size
+        key_end = keys_at = operations_at + 4 * count + _COUNT.size
+        blob_at = blobs_at = len(replicate) - BLOB_BYTES * count
+        for (operation,) in _LENGTH.iter_unpack(replicate[operations_at : keys_at - _COUNT.size]):
+            key_at = key_end + _LENGTH.size
+            key_end = key_at + _LENGTH.unpack_from(replicate, key_end)[0]
+            changes.append((operation, replicate[blob_at : blob_at + BLOB_BYTES] + replicate[key_at:key_end]))
+            blob_at += BLOB_BYTES
+    except (OverflowError, struct.error):
+        raise FramingError("the frame ends within a field") from None
+    count_field = replicate[FIELDS_AT:operations_at]
+    if not count_field == replicate[keys_at - _COUNT.size : keys_at] == replicate[key_end:blobs_at]:
+        raise FramingError("the frame has other fields than expected")
+    return changes
 
 
 def replicate_request(sequence: int, changes: Sequence[tuple[int, Entry]]) -> bytes:
@@ -92,13 +109,15 @@ def parse_replicate_results(answer: bytes, change_count: int) -> tuple[int, ...]
 
     A made-up answer has no results.
     """
-    fields = _FieldReader(answer)
-    try:
-        (result,) = struct.unpack("<i", fields.read_bytes(4))
-        results = fields.read_numbers("i")
-    except FramingError:
+    if not has_replicated(answer, change_count):
         return None
-    return results if result == framing.RESULT_OK and len(results) == change_count else None
+    return struct.unpack_from(f"<{change_count}i", answer, _REPLICATE_RESULTS_AT)
+
+
+def has_replicated(answer: bytes, change_count: int) -> bool:
+    """Returns whether an answer to REPLICATE reports success, and has a result for each change."""
+    has_room_for_results = len(answer) >= _REPLICATE_RESULTS_AT + 4 * change_count
+    return has_room_for_results and _REPLICATE_HEAD.unpack_from(answer, FIELDS_AT) == (framing.RESULT_OK, change_count)
 
 
 def replicate_answer(sequence: int, results: Sequence[int]) -> bytes:
@@ -138,13 +157,15 @@ def parse_grant(opcode: int, request: bytes, answer: bytes) -> MemoryGrant:
         operation = request[-16:-8]  # the length of the lease follows
         for kind in "HBQB":  # protections, priorities, leases and the numbers of copies
             fields.read_numbers(kind)
-        copies = [fields.read_blobs() for _ in range(fields.read_count())]
+        copies = fields.read_copies()
         results = fields.read_numbers("i")
     fields.check_end(keys, copies, results)
-    entries = []
-    for key, blobs, result in zip(keys, copies, results, strict=True):
-        if result == framing.RESULT_OK:
-            entries += [blob + key for blob in blobs]
+    entries = [
+        blob + key
+        for key, blobs, result in zip(keys, copies, results, strict=True)
+        if result == framing.RESULT_OK
+        for blob in blobs
+    ]
     return MemoryGrant(entries, int.from_bytes(operation, "little"))
 
 
@@ -158,7 +179,7 @@ def answer_without_ranks(opcode: int, sequence: int, answer: bytes, ranks: Conta
     fields = _FieldReader(answer)
     unchanged = [_encode_numbers(kind, fields.read_numbers(kind)) for kind in "HBQ"]
     fields.read_numbers("B")
-    copies = [fields.read_blobs() for _ in range(fields.read_count())]
+    copies = fields.read_copies()
     results = list(fields.read_numbers("i"))
     for position, blobs in enumerate(copies):
         if any(_rank_of(blob) in ranks for blob in blobs):
@@ -279,7 +300,8 @@ class _FieldReader:
 
     def read_count(self) -> int:
         """Reads the 64-bit length of a vector."""
-        return int.from_bytes(self.read_bytes(_COUNT.size), "little")
+        count: int = _COUNT.unpack(self.read_bytes(_COUNT.size))[0]
+        return count
 
     def read_string(self) -> bytes:
         """Reads a string with a 32-bit length, undecoded. Raises ``FramingError`` if the frame ends before."""
@@ -287,7 +309,7 @@ class _FieldReader:
 
     def read_strings(self) -> list[bytes]:
         """Reads a vector of strings, undecoded. Raises ``FramingError`` if the frame ends before."""
-        # Each saved key passes here four times, so the loop makes no calls of ours.
+        # Each saved key passes here twice, so the loop makes no calls of ours.
         count = self.read_count()
         frame = self._frame
         end = self.at
@@ -307,10 +329,21 @@ class _FieldReader:
         data = self.read_bytes(self.read_count() * BLOB_BYTES)
         return [data[start : start + BLOB_BYTES] for start in range(0, len(data), BLOB_BYTES)]
 
+    def read_copies(self) -> list[Sequence[bytes]]:
+        """Reads a vector that has, for each key, a vector of the blob descriptions of its copies."""
+        copies: list[Sequence[bytes]] = []
+        for _ in range(self.read_count()):
+            if self._frame.startswith(_ONE, self.at):  # as usual; ``check_end`` notices a frame that is too short
+                self.at = end = self.at + _COUNT.size + BLOB_BYTES
+                copies.append((self._frame[end - BLOB_BYTES : end],))
+            else:
+                copies.append(self.read_blobs())
+        return copies
+
     def read_numbers(self, kind: str) -> tuple[int, ...]:
         """Reads a vector of integers whose ``struct`` format character is ``kind``."""
         count = self.read_count()
-        data = self.read_bytes(count * struct.calcsize(kind))
+        data = self.read_bytes(count * _NUMBER_BYTES[kind])
         return struct.unpack(f"<{count}{kind}", data)
 
     def check_end(self, *vectors: Sequence[object]) -> None:

@@ -15,6 +15,7 @@ from kvtierd.plan.units import ENDPOINT_ID
 from kvtierd.pool.endpoint_status import EndpointStatus
 
 LONG_DRAIN_SECONDS = 25.0  # beyond a usual action, and the expiry of a drain whose daemon has died
+BUSY_GATE_LOAD = 0.5
 SAVES_PAUSED_NOTE = (
     "the pool takes no saves for some seconds, since a copy from before a broken link may still be open;"
     " lookups and loads go on"
@@ -29,12 +30,13 @@ SAVES_REFUSED = ProblemKind(
 
 
 def endpoint_problems(
-    status: EndpointStatus, drain_actions: Sequence[str], *, refuses_saves: bool
+    status: EndpointStatus, node_name: str, drain_actions: Sequence[str], *, refuses_saves: bool
 ) -> list[Problem]:
     """Returns the problems for ``kvtierctl status``: a long drain, and a gate that is off or refuses saves.
 
     Args:
         status: The endpoint's last answer.
+        node_name: The endpoint's node.
         drain_actions: What this daemon drains the pool for.
         refuses_saves: The gate has been refusing saves for a while.
     """
@@ -50,7 +52,17 @@ def endpoint_problems(
                 unit=ENDPOINT_ID,
             )
         )
-    if status.gate.off_reason:
+    if status.gate.was_overloaded:
+        problems.append(
+            GATE_OFF(
+                "the reuse gate has turned itself off, so a crash of the MetaService empties the pool",
+                cause=f"saves kept its thread on the master {node_name} full",
+                hint=f"once there are fewer saves, run kvtierctl restart endpoint on {node_name}, which empties the"
+                " pool; only that turns the gate on. Or split the cluster, or set [pool] reuse_gate = false",
+                unit=ENDPOINT_ID,
+            )
+        )
+    elif status.gate.off_reason:
         problems.append(
             GATE_OFF(
                 f"the reuse gate has turned itself off ({status.gate.off_reason}),"
@@ -71,16 +83,22 @@ def endpoint_problems(
     return problems
 
 
-def endpoint_notes(status: EndpointStatus, drain_actions: Sequence[str]) -> list[str]:
-    """Returns notes on states that end by themselves and are no problem yet: a short drain, outdated key lists."""
+def endpoint_notes(status: EndpointStatus, node_name: str, drain_actions: Sequence[str]) -> list[str]:
+    """Returns notes on states that end by themselves and are no problem yet: a short drain, a busy gate, outdated lists."""
     notes = []
     if status.drains and status.draining_seconds < LONG_DRAIN_SECONDS:
         notes.append(f"lookups miss for now: {_describe_drain(drain_actions)}")
-    if status.gate.outdated_lists:
+    gate = status.gate
+    is_busy = gate.on and (gate.load or 0.0) >= BUSY_GATE_LOAD
+    if is_busy:
         notes.append(
-            f"a crash of the MetaService now would drop the blocks of {pluralize(status.gate.outdated_lists, 'provider')}"
-            " that the reuse gate found too slow"
+            f"the reuse gate's thread on the master {node_name} is {'full' if gate.is_full else 'over half busy'};"
+            " a gate that stays full turns itself off, and a crash of the MetaService then empties the pool"
         )
+    if gate.outdated_lists:
+        cause = ", since that thread is behind" if is_busy else " that the reuse gate found too slow"
+        providers = pluralize(gate.outdated_lists, "provider")
+        notes.append(f"a crash of the MetaService now would drop the blocks of {providers}{cause}")
     return notes
 
 

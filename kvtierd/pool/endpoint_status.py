@@ -54,6 +54,8 @@ class GateStatus(BaseModel, frozen=True):
 
     Attributes:
         off_reason: Why it has turned itself off, or "".
+        was_overloaded: It has done so because its thread stayed full.
+        load: The share of the last seconds in which that thread was busy; ``None`` if the endpoint does not say.
         doubt_reason: Why the pool may hold wrong blocks and must be purged, or "".
         ranks: Those whose providers have a link.
         replaying: The providers that have not finished their replay.
@@ -62,6 +64,8 @@ class GateStatus(BaseModel, frozen=True):
 
     on: bool = False
     off_reason: str = ""
+    was_overloaded: bool = False
+    load: float | None = None
     doubt_reason: str = ""
     refused_saves: int = 0
     outdated_lists: int = 0
@@ -70,6 +74,11 @@ class GateStatus(BaseModel, frozen=True):
     replayed_keys: int = 0
     discarded_keys: int = 0
     unguarded_keys: int = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether its own thread, and not a provider, is what saves wait for."""
+        return self.on and (self.load or 0.0) >= FULL_LOAD
 
 
 class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):

@@ -7,6 +7,7 @@ from kvtierd.memcache.framing import BLOB_BYTES, Opcode
 from kvtierd.memcache.key_lists import DRAM, PLACE, READABLE, STATE_AT, key_of
 
 ADD = 0
+_ONE_BYTE_OF_DRAM = struct.pack("<QIHQI", 1, 1, DRAM, 0, 0)
 
 
 def entry(key, address, size=1, rank=0, medium=DRAM):
@@ -29,8 +30,9 @@ def _one(kind, value):
     return struct.pack(f"<Q{kind}", 1, value)
 
 
-def register(sequence, entries=(), rank=0, *, ssds=False):
-    head = struct.pack("<I", rank) + _string(b"") + _one("H", DRAM) + _one("Q", 0) + _one("Q", 1 << 30)
+def register(sequence, entries=(), rank=0, *, ssds=False, segment=(0, 1 << 30)):
+    address, size_bytes = segment
+    head = struct.pack("<I", rank) + _string(b"") + _one("H", DRAM) + _one("Q", address) + _one("Q", size_bytes)
     listed = [_string(key_of(each)) + each[:BLOB_BYTES] for each in entries]
     return _frame(Opcode.REGISTER, sequence, head, struct.pack("<Q", len(listed)), *listed, bytes([ssds]))
 
@@ -56,10 +58,13 @@ def _vector(items):
     return struct.pack("<Q", len(items)) + b"".join(items)
 
 
-def allocate_batch(operation, entries):
-    options = struct.pack("<QIHQI", 1, 1, DRAM, 0, 0) * len(entries)
-    keys = _vector([_string(key_of(each)) for each in entries])
-    return _frame(Opcode.BATCH_ALLOC, operation, keys, options, struct.pack("<IQQ", 0, operation, 0))
+def _keys(entries):
+    return _vector([_string(key_of(each)) for each in entries])
+
+
+def allocate_batch(operation, entries, *, sequence=None, options=_ONE_BYTE_OF_DRAM, flags=0):
+    call = struct.pack("<IQQ", flags, operation, 0)
+    return _frame(Opcode.BATCH_ALLOC, sequence or operation, _keys(entries), options * len(entries), call)
 
 
 def grant_batch(operation, entries):
@@ -70,10 +75,15 @@ def grant_batch(operation, entries):
 
 
 def write_ended(operation, written):
-    _, _, rank, medium = PLACE.unpack_from(written)
-    key = struct.pack("<Q", 1) + _string(key_of(written))
-    place = _one("I", rank) + _one("H", medium)
-    return _frame(Opcode.BATCH_UPDATE, operation, _one("B", 1), key, place, _one("Q", operation))
+    return writes_ended(operation, [written], sequence=operation)
+
+
+def writes_ended(operation, entries, *, sequence):
+    count = len(entries)
+    _, _, ranks, media = zip(*map(PLACE.unpack_from, entries), strict=True)
+    places = struct.pack(f"<Q{count}IQ{count}H", count, *ranks, count, *media)
+    operations = _vector([struct.pack("<Q", operation)] * count)
+    return _frame(Opcode.BATCH_UPDATE, sequence, _vector([b"\1"] * count), _keys(entries), places, operations)
 
 
 def read_from_ssd(sequence, target):

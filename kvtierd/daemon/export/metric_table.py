@@ -251,6 +251,8 @@ _ENDPOINT: Final[MetricGroup[EndpointStatus]] = MetricGroup((), lambda state: _s
     Metric("kvtierd_tier_gate_on", "1 while the reuse gate is on.", lambda e: e.gate.on),
     Metric("kvtierd_tier_gate_failed", "1 while the reuse gate has turned itself off.",
            lambda e: bool(e.gate.off_reason)),
+    Metric("kvtierd_tier_gate_load_ratio", "Share of the last 5 s in which the reuse gate's thread was busy.",
+           lambda e: e.gate.load),
     Metric("kvtierd_tier_refused_saves_total", "Calls to save that the reuse gate refused.",
            lambda e: e.gate.refused_saves),
     Metric("kvtierd_tier_ended_saves_total", "Keys that this node's clients have tried to copy into the pool.",

@@ -48,8 +48,9 @@ def build_status(service: EndpointService) -> dict[str, Any]:
       on which a load waits for the MetaService.
     - ``draining_seconds``: for how long drains have been in force without a break; ``saves_paused_seconds``: for how much
       longer at most saves get misses.
-    - ``gate`` {on, off_reason, in_doubt, doubt_reason, has_seen_ssds, keys, ranks, replaying, outdated_lists, and the
-      ``GateCounters``}: the reuse gate, which works on the master. ``ranks``: those whose providers have a link.
+    - ``gate`` {on, off_reason, was_overloaded, load, in_doubt, doubt_reason, has_seen_ssds, keys, ranks, replaying,
+      outdated_lists, and the ``GateCounters``}: the reuse gate, which works on the master. ``ranks``: those whose
+      providers have a link; ``load``: of the endpoint's thread, from 0 to 1.
     - ``replaying``: this node's providers whose replay is advancing; ``awaiting_store``: those that have dialled the
       config store and have no answer yet.
     """
@@ -91,7 +92,7 @@ def build_status(service: EndpointService) -> dict[str, Any]:
             "count": len(plain),
             "reasons": sorted({link.plain_reason for link in plain})[:8],
         },
-        "gate": state.gate.as_dict(),
+        "gate": state.gate.as_dict() | {"load": service.gate.load.load},
         "replaying": sum(_is_replay_advancing(link) for c, link in links if c.server is not None),
         "awaiting_store": service.providers_awaiting_store,
         "drains": len(state.drains),

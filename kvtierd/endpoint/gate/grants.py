@@ -11,7 +11,7 @@ If neither answers, a save loses its keys in that provider's memory. A read from
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 
 from kvtierd.endpoint.gate.outbox import FrameOutbox
 from kvtierd.endpoint.gate.provider import Provider
@@ -22,7 +22,7 @@ from kvtierd.memcache.key_lists import PLACE, READABLE, SSD, STATE_AT, MemoryGra
 # With two ticks, their sum stays below ``LinkTimes.silence``, after which the writer's lookups would miss too.
 REMOVAL_WAIT_SECONDS = 0.2
 RECORD_WAIT_SECONDS = 0.45
-MAX_CLAIMS = 4_000_000  # further keys are served, but get into no list
+MAX_RANGES = 4_000_000  # in all ledgers; further keys are served, but get into no list
 
 
 @dataclasses.dataclass(slots=True)
@@ -31,7 +31,7 @@ class GateCounters:
 
     replayed_keys: int = 0
     discarded_keys: int = 0  # of those
-    unguarded_keys: int = 0  # granted beyond ``MAX_CLAIMS``
+    unguarded_keys: int = 0  # granted beyond ``MAX_RANGES``
     held_saves: int = 0
     refused_saves: int = 0  # calls, in whole or in part
 
@@ -61,28 +61,25 @@ class GrantQueue:
     """The grants that wait for providers to remove old keys. ``providers`` is by rank, and belongs to the gate."""
 
     def __init__(
-        self, providers: Mapping[int, Provider], outbox: FrameOutbox, counters: GateCounters, max_claims: int
+        self, providers: Mapping[int, Provider], outbox: FrameOutbox, counters: GateCounters, max_ranges: int
     ) -> None:
         self._providers = providers
         self._outbox = outbox
         self._counters = counters
-        self._max_claims = max_claims
+        self._max_ranges = max_ranges
+        self._room = max_ranges  # for further ranges; ``tick`` counts it anew
         # For each provider, oldest first: the grants that wait for it, with how many debts it must have paid.
         self._waiting: dict[Provider, list[tuple[PendingGrant, int]]] = {}
-
-    @property
-    def claim_count(self) -> int:
-        return sum([provider.ledger.claim_count for provider in self._providers.values()])
 
     def add(self, grant: PendingGrant, memory: MemoryGrant, asked_at: float, now: float) -> None:
         """Claims the memory for its new keys, and releases the grant as soon as that is safe.
 
         The grant loses the memory of providers that are absent or were mounted after ``asked_at``, and a save also that
         of paused providers. Places on an SSD, and a save's keys that are readable already, get no claim. Beyond
-        ``max_claims``, the old claims end and no new ones are made.
+        ``max_ranges``, the old claims end and no new ones are made.
         """
         owners: dict[int, Provider | None] = {}
-        room = self._max_claims - self.claim_count
+        is_save = grant.is_save
         for entry in memory.entries:
             size_bytes, address, rank, medium = PLACE.unpack_from(entry)
             if medium == SSD:
@@ -91,14 +88,12 @@ class GrantQueue:
                 owners[rank] = self._find_provider_or_refuse(grant, rank, asked_at)
             provider = owners[rank]
             # A layer-wise save of a key that exists gets that key's place. It writes the bytes that are there already.
-            if provider is None or (entry[STATE_AT] == READABLE and grant.is_save):
+            if provider is None or (entry[STATE_AT] == READABLE and is_save):
                 continue
-            if room > 0 or provider.ledger.is_writing(address, entry):
-                provider.ledger.claim(address, size_bytes, entry, memory.operation)
-                room -= 1
-            else:
-                provider.ledger.vacate(address, size_bytes)
-                self._counters.unguarded_keys += 1
+            may_grow = self._room > 0
+            if provider.ledger.claim(address, size_bytes, entry, memory.operation, may_grow=may_grow):
+                self._room -= 1
+                self._counters.unguarded_keys += not may_grow
         grant.owners = [provider for provider in owners.values() if provider is not None]
         self.hold(grant, grant.owners, now)
 
@@ -118,13 +113,15 @@ class GrantQueue:
             return None
         return provider
 
-    def hold(self, grant: PendingGrant, providers: list[Provider], now: float) -> None:
+    def hold(self, grant: PendingGrant, providers: Iterable[Provider], now: float) -> None:
         """Holds the grant while one of the providers is paused or has a present debt in a trusted list.
 
         Prompts those providers' next changes. Releases the grant at once if there is nothing to wait for.
         """
         grant.since = now
         for provider in providers:
+            if not provider.ledger.debts and not provider.is_paused and grant.memory is not None:
+                continue  # as usual
             due = provider.ledger.paid_debts + len(provider.ledger.debts)
             if _must_wait(grant, provider, due):
                 grant.awaited_owners += 1
@@ -137,8 +134,10 @@ class GrantQueue:
 
     def release_ready(self, provider: Provider) -> None:
         """Ends the waits that the provider has satisfied, and releases the grants that wait for nobody else."""
+        if provider not in self._waiting:
+            return
         still_waiting = []
-        for waiting in self._waiting.pop(provider, ()):
+        for waiting in self._waiting.pop(provider):
             grant, due = waiting
             if _must_wait(grant, provider, due):
                 still_waiting.append(waiting)
@@ -152,11 +151,18 @@ class GrantQueue:
         for grant, _ in self._waiting.pop(provider, ()):
             self._end_wait(grant)
 
-    def tick(self, now: float) -> None:
-        """Marks the lists of slow providers as outdated, and refuses the saves that still wait after that."""
+    def tick(self, now: float, late_seconds: float) -> None:
+        """Marks the lists of slow providers as outdated, and refuses the saves that still wait after that.
+
+        ``late_seconds``: by how much the gate's thread was late for this call.
+        """
+        range_count = sum([provider.ledger.range_count for provider in self._providers.values()])
+        self._room = self._max_ranges - range_count
         for provider, waiting in list(self._waiting.items()):
             oldest, _ = waiting[0]
             if provider.outdated_since is not None:
+                # The confirmation may lie unread in a socket. A thread that is behind must not blame the provider.
+                provider.outdated_since = min(now, provider.outdated_since + late_seconds)
                 if now >= provider.outdated_since + RECORD_WAIT_SECONDS:
                     self._refuse_saves(provider)
             elif (
@@ -186,18 +192,21 @@ class GrantQueue:
 
         The MetaService is told that the refused writes failed. A copy with any refused memory is rejected as a whole.
         """
+        operation = 0 if grant.memory is None else grant.memory.operation
+        writer = key_lists.writer_rank(operation)
         for provider in grant.owners:
             # If its link has ended during the wait, the MetaService has forgotten the grant.
             if self._providers.get(provider.rank) is not provider:
                 grant.refused_ranks.add(provider.rank)
-            elif grant.memory is not None and provider.rank not in grant.refused_ranks:
-                provider.ledger.record_release(grant.memory.operation)
+            elif provider.rank not in grant.refused_ranks:
+                provider.ledger.record_release(writer, operation)
         if not grant.refused_ranks:
             self._outbox.queue_for_client(grant.link, grant.frame.raw)
         elif grant.is_save:
             self._refuse_keys(grant)
         else:
-            self._outbox.reject(grant.link, grant.frame)  # the provider that was to copy is gone
+            # The provider that was to copy is gone.
+            self._outbox.reject(grant.link, grant.frame.opcode, grant.frame.sequence)
 
     def _refuse_keys(self, grant: PendingGrant) -> None:
         """Answers a save without the keys in refused memory, and tells the MetaService that their writes failed.
@@ -227,6 +236,8 @@ def _must_wait(grant: PendingGrant, provider: Provider, due: int) -> bool:
     """
     if provider.is_paused:
         return True
+    if grant.memory is None and provider.ledger.adding:
+        return True  # as below. The gate may have answered for the provider, which ended the MetaService's own lease
     if provider.ledger.paid_debts >= due:
         return False
     if not provider.is_known_outdated:

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import collections
 import itertools
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
-from kvtierd.endpoint.gate.ranges import RangeTable
-from kvtierd.memcache.key_lists import PLACE, REMOVE, SSD, Entry, is_same_block, key_of, writer_rank
+from kvtierd.endpoint.gate.ranges import RangeTable, is_vacant
+from kvtierd.memcache.framing import BLOB_BYTES
+from kvtierd.memcache.key_lists import PLACE, REMOVE, SIZE_FIELD_BYTES, SSD, Entry, is_same_block, key_of, writer_rank
 
 MAX_REMOVALS = 1024  # in one request; MemCache's own limit
 MAX_OVERTAKEN_WRITES = 4096
@@ -23,10 +24,26 @@ class ClaimLedger:
     Only one change of the list may be under way, until ``end_change``.
     """
 
+    __slots__ = (
+        "_addresses_of_writes",
+        "_first_operations",
+        "_overtaken_writes",
+        "_paying",
+        "_ranges",
+        "_removing",
+        "_unlisted",
+        "_writing",
+        "adding",
+        "claim_count",
+        "debts",
+        "paid_debts",
+    )
+
     def __init__(self) -> None:
         self.debts: collections.deque[Entry] = collections.deque()
         self.paid_debts = 0  # how many debts the provider has confirmed
-        self._claims = RangeTable()
+        self.claim_count = 0
+        self._ranges = RangeTable()
         # A claim's address is first in both ``_writing`` and ``_unlisted``, then only in the second, then in neither.
         self._writing: dict[int, list[int]] = {}  # with the operations; any one of them completes the block
         self._unlisted: set[int] = set()
@@ -34,13 +51,14 @@ class ClaimLedger:
         self._overtaken_writes: dict[tuple[bytes, int], None] = {}  # key and operation; oldest first
         self._first_operations: dict[int, int] = {}  # by writer, of the grants that were released
         # What the change under way does: it adds entries and removes some claims, or it removes the first debts.
-        self._adding: list[Entry] = []
+        self.adding: list[Entry] = []
         self._removing: set[int] = set()
         self._paying = 0
 
     @property
-    def claim_count(self) -> int:
-        return len(self._claims.entries)
+    def range_count(self) -> int:
+        """The claims and the vacant ranges, which is what the ledger's memory grows with."""
+        return len(self._ranges.occupants)
 
     # -- claims
 
@@ -53,54 +71,73 @@ class ClaimLedger:
             size_bytes, address, _, medium = PLACE.unpack_from(entry)
             if medium == SSD:
                 continue
-            if self._claims.find_overlapping(address, size_bytes):
+            if self._ranges.find_overlapping(address, size_bytes):
                 return False
-            self._claims.add(address, size_bytes, entry)
+            self._ranges.add(address, size_bytes, entry)
+            self.claim_count += 1
         return True
 
-    def vacate(self, address: int, size_bytes: int) -> None:
-        """Ends the claims that overlap this range, and marks their open writes as overtaken.
+    def claim(self, address: int, size_bytes: int, entry: Entry, operation: int, *, may_grow: bool) -> int:
+        """Claims the range for a new write, and ends older claims there. A second writer of an open block joins the first.
 
-        The claims that the provider may list become debts.
+        Returns how many new ranges that takes, 0 or 1. If it takes one without ``may_grow``, no claim is made.
         """
-        for start in self._claims.find_overlapping(address, size_bytes):
-            entry = self._claims.pop(start)
-            if start not in self._unlisted:
-                self.debts.append(entry)
-            self._unlisted.discard(start)
-            # Or the confirmation of the old claim's removal would end the next claim at this address.
-            self._removing.discard(start)
-            if start in self._writing:
-                self._mark_writes_overtaken(start, key_of(entry))
+        occupants = self._ranges.occupants
+        occupant = occupants.get(address, b"")
+        fits_exactly = occupant[:SIZE_FIELD_BYTES] == entry[:SIZE_FIELD_BYTES]
+        if not fits_exactly:
+            for start in self._ranges.find_overlapping(address, size_bytes):
+                self._end_claim(start, self._ranges.pop(start))
+            if not may_grow:
+                return 1
+            self._ranges.add(address, size_bytes, entry)
+        elif len(occupant) == SIZE_FIELD_BYTES:  # vacant, as usual
+            occupants[address] = entry
+        elif address in self._writing and is_same_block(occupant, entry):
+            self._writing[address].append(operation)
+            self._addresses_of_writes[key_of(entry)] = address
+            return 0
+        else:
+            self._end_claim(address, occupant)
+            occupants[address] = entry
+        self.claim_count += 1
+        self._unlisted.add(address)
+        self._writing[address] = [operation]
+        self._addresses_of_writes[entry[BLOB_BYTES:]] = address
+        return 0 if fits_exactly else 1
+
+    def _end_claim(self, address: int, occupant: bytes) -> None:
+        """Ends the claim of a range, if it has one. It becomes a debt if it may be listed; its writes are overtaken."""
+        if is_vacant(occupant):
+            return
+        self.claim_count -= 1
+        if address not in self._unlisted:
+            self.debts.append(occupant)
+        self._unlisted.discard(address)
+        # Or the confirmation of the old claim's removal would end the next claim at this address.
+        self._removing.discard(address)
+        if address in self._writing:
+            self._mark_writes_overtaken(address, key_of(occupant))
 
     def vacate_all(self) -> None:
         """Turns all claims into debts, which the provider must remove from its list, and forgets open writes."""
-        self.debts.extend(self._claims.entries.values())
-        self._claims = RangeTable()
+        self.debts.extend(self._ranges.entries())
+        self._ranges = RangeTable()
+        self.claim_count = 0
         for collection in (self._writing, self._unlisted, self._addresses_of_writes, self._removing):
             collection.clear()
 
-    def claim(self, address: int, size_bytes: int, entry: Entry, operation: int) -> None:
-        """Claims the range for a new write, vacating older claims. A second writer of an open block joins the first."""
-        if self.is_writing(address, entry):
-            self._writing[address].append(operation)
-        else:
-            self.vacate(address, size_bytes)
-            self._claims.add(address, size_bytes, entry)
-            self._unlisted.add(address)
-            self._writing[address] = [operation]
-        self._addresses_of_writes[key_of(entry)] = address
+    def write_off_debts(self) -> None:
+        """Counts all debts as paid, and frees their memory. For a list that no gate will take any more."""
+        self.paid_debts += len(self.debts)
+        self.debts.clear()
+        self._paying = 0
 
-    # -- writes
+    # -- writes. A writer's operations count up.
 
-    def is_writing(self, address: int, entry: Entry) -> bool:
-        """Returns whether this entry's block is being written at the address. Another block's write does not count."""
-        return address in self._writing and is_same_block(self._claims.entries[address], entry)
-
-    def record_release(self, operation: int) -> None:
+    def record_release(self, writer: int, operation: int) -> None:
         """Records that a writer has got a grant in this memory, keeping each writer's lowest operation number."""
-        writer = writer_rank(operation)
-        if operation < self._first_operations.get(writer, operation + 1):
+        if operation < self._first_operations.setdefault(writer, operation):
             self._first_operations[writer] = operation
 
     def was_overtaken(self, key: bytes, operation: int) -> bool:
@@ -108,27 +145,29 @@ class ClaimLedger:
         return (key, operation) in self._overtaken_writes
 
     def is_from_earlier_link(self, operation: int) -> bool:
-        """Returns whether the write was granted before the provider's present link. A writer's operations count up.
+        """Returns whether the write was granted before the provider's present link.
 
         True for a writer that has got no grant during this link.
         """
-        return operation < self._first_operations.get(writer_rank(operation), operation + 1)
+        first_operation = self._first_operations.get(writer_rank(operation))
+        return first_operation is None or operation < first_operation
 
-    def end_write(self, key: bytes, operation: int, *, is_complete: bool) -> bool:
-        """Records the end of a write. Returns false if its key has got another place, which is still being written.
+    def end_open_write(self, key: bytes, operation: int, *, is_complete: bool) -> bool:
+        """Records the end of a write into its key's latest place. Returns false, recording nothing, for any other.
 
-        Returns true for an unknown key. Without ``is_complete``, the block still counts as being written.
+        Without ``is_complete``, the block still counts as being written.
         """
         address = self._addresses_of_writes.get(key)
-        if address is None:
-            return True
-        if operation not in self._writing[address]:
+        if address is None or operation not in self._writing[address]:
             return False
         if is_complete:
             del self._writing[address], self._addresses_of_writes[key]
         else:
             self._writing[address].remove(operation)
         return True
+
+    def is_being_written(self, key: bytes) -> bool:
+        return key in self._addresses_of_writes
 
     def _mark_writes_overtaken(self, address: int, key: bytes) -> None:
         """Moves the open writes at the address into the bounded set of writes whose memory was granted again."""
@@ -148,32 +187,34 @@ class ClaimLedger:
         self._paying = len(changes)
         return changes
 
-    def begin_change(self, operation: int, entry: Entry) -> bool:
-        """Records the MetaService's addition or removal as under way, and returns whether the provider is to get it.
+    def begin_changes(self, changes: Sequence[tuple[int, Entry]]) -> list[int]:
+        """Records the MetaService's additions and removals as under way. Returns the positions of the stale ones.
 
-        Returns false, recording nothing, unless the entry is a present claim whose write is complete. An entry on an
-        SSD always passes.
+        The provider must not get those, and they are not recorded. A change is stale unless its entry is a present claim
+        whose write is complete, or is on an SSD.
         """
-        _, address, _, medium = PLACE.unpack_from(entry)
-        if medium == SSD:
-            return True  # such a block is found by its key, not by an address
-        claim = self._claims.entries.get(address)
-        # A change can be so late that its memory has been granted again, even to the same key.
-        is_current = claim is not None and is_same_block(claim, entry) and address not in self._writing
-        if not is_current:
-            return False  # if it is listed, it is a debt; and the provider warns of each second removal
-        if operation == REMOVE:
-            self._removing.add(address)
-        else:
-            self._adding.append(entry)
-            self._removing.discard(address)  # one request can remove an entry and add it again
-            self._unlisted.discard(address)
-            self._claims.entries[address] = entry  # a removal must describe the blob as the list does
-        return True
+        stale = []
+        occupants = self._ranges.occupants
+        for position, (operation, entry) in enumerate(changes):
+            _, address, _, medium = PLACE.unpack_from(entry)
+            if medium == SSD:
+                continue  # such a block is found by its key, not by an address
+            # A change can be so late that its memory has been granted again, even to the same key.
+            is_current = is_same_block(occupants.get(address, b""), entry) and address not in self._writing
+            if not is_current:
+                stale.append(position)  # if it is listed, it is a debt; and the provider warns of a second removal
+            elif operation == REMOVE:
+                self._removing.add(address)
+            else:
+                self.adding.append(entry)
+                self._removing.discard(address)  # one request can remove an entry and add it again
+                self._unlisted.discard(address)
+                occupants[address] = entry  # a removal must describe the blob as the list does
+        return stale
 
     def is_adding_within(self, entries: Iterable[Entry]) -> bool:
         """Returns whether the change under way adds an entry that shares memory with one of ``entries``."""
-        added_places = [PLACE.unpack_from(entry) for entry in self._adding]
+        added_places = [PLACE.unpack_from(entry) for entry in self.adding]
         return any(
             rank == added_rank
             and address < added_address + added_bytes
@@ -188,12 +229,15 @@ class ClaimLedger:
         Without a confirmation, those entries count as still listed.
         """
         if confirmed:
+            occupants = self._ranges.occupants
             for address in self._removing:
-                self._claims.pop(address)
-            self._unlisted -= self._removing
-            for _ in range(self._paying):
-                self.debts.popleft()
-            self.paid_debts += self._paying
-        self._adding.clear()
+                occupants[address] = occupants[address][:SIZE_FIELD_BYTES]
+                self._unlisted.discard(address)
+                self.claim_count -= 1
+            if self._paying:
+                for _ in range(self._paying):
+                    self.debts.popleft()
+                self.paid_debts += self._paying
+        self.adding.clear()
         self._removing.clear()
         self._paying = 0

@@ -8,7 +8,6 @@ import itertools
 from collections.abc import Hashable
 
 from kvtierd.memcache import framing
-from kvtierd.memcache.framing import Frame
 
 _FIRST_OWN_SEQUENCE = 0x7F00_0000
 _OWN_SEQUENCES = 0x1_0000
@@ -19,6 +18,11 @@ class Side(enum.IntEnum):
 
     CLIENT = 0
     SERVER = 1
+
+
+# For the code that runs for each frame: a member of an enum is slow to look up.
+CLIENT = Side.CLIENT
+SERVER = Side.SERVER
 
 
 class FrameOutbox(collections.deque[tuple[Hashable, Side, bytes]]):
@@ -33,11 +37,11 @@ class FrameOutbox(collections.deque[tuple[Hashable, Side, bytes]]):
         return _FIRST_OWN_SEQUENCE + next(self._request_counter) % _OWN_SEQUENCES
 
     def queue_for_client(self, link: Hashable, frame: bytes) -> None:
-        self.append((link, Side.CLIENT, frame))
+        self.append((link, CLIENT, frame))
 
     def queue_for_server(self, link: Hashable, frame: bytes) -> None:
-        self.append((link, Side.SERVER, frame))
+        self.append((link, SERVER, frame))
 
-    def reject(self, link: Hashable, request: Frame) -> None:
+    def reject(self, link: Hashable, opcode: int, sequence: int) -> None:
         """Queues an error answer to a request of the MetaService."""
-        self.queue_for_server(link, framing.error_answer(request.opcode, request.sequence, 0))
+        self.queue_for_server(link, framing.error_answer(opcode, sequence, 0))

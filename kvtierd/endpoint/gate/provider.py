@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import collections
+import dataclasses
 import math
 from collections.abc import Hashable, Sequence
-from typing import NamedTuple
 
 from kvtierd.endpoint.gate.ledger import ClaimLedger
 from kvtierd.endpoint.gate.list_status import ListStatus, encode_notice
@@ -18,15 +18,18 @@ from kvtierd.memcache.key_lists import REMOVE, Entry
 CHANGE_WAIT_SECONDS = 3.0
 RETRY_SECONDS = 0.5  # after a removal that the provider has not confirmed
 
+_QueuedChange = tuple[int, bytes, list[tuple[int, Entry]]]  # a request's sequence number, frame and changes
 
-class _PendingChange(NamedTuple):
+
+@dataclasses.dataclass(slots=True)
+class _PendingChange:
     """A REPLICATE request that a provider has not answered yet."""
 
     sequence: int
     size: int
     sent_at: float
     server_waits: bool
-    left_out: Sequence[tuple[int, int]] = ()  # positions in the MetaService's request, with their results
+    left_out: Sequence[tuple[int, int]]  # positions in the MetaService's request, with their results
 
     def build_answer(self, results_of_provider: Sequence[int]) -> bytes:
         """Returns the answer for the MetaService: the provider's results, merged with those of ``left_out``.
@@ -34,7 +37,7 @@ class _PendingChange(NamedTuple):
         The MetaService expects a result for each change of its request.
         """
         results = list(results_of_provider)
-        for position, result in self.left_out:
+        for position, result in sorted(self.left_out):
             results.insert(position, result)
         return key_lists.replicate_answer(self.sequence, results)
 
@@ -70,7 +73,7 @@ class Provider:
         self._outbox = outbox
         self._takes_notices = takes_notices
         self._awaited_notice: int | None = None
-        self._queued_changes: collections.deque[tuple[Frame, list[tuple[int, Entry]]]] = collections.deque()
+        self._queued_changes: collections.deque[_QueuedChange] = collections.deque()
         self._change: _PendingChange | None = None
         self._retry_at = -math.inf
 
@@ -109,21 +112,24 @@ class Provider:
         # The confirmation of an earlier notice does not count: the list has been trusted in between.
         if sequence == self._awaited_notice:
             self.is_known_outdated = True
+        if self.is_known_outdated and not self.is_guarded:
+            self.ledger.write_off_debts()
 
-    def stop_guarding(self) -> None:
+    def stop_guarding(self, now: float) -> None:
         """Passes the MetaService's queued and later changes unfiltered, and sends a notice of the list's status.
 
-        A trusted, empty list becomes ``UNGATED``; any other list is distrusted.
+        A trusted, empty list becomes ``UNGATED``. Any other list is outdated, which its endpoint is asked to confirm.
         """
         self.is_guarded = False
         while self._queued_changes:
-            request, _ = self._queued_changes.popleft()
-            self._outbox.queue_for_client(self.link, request.raw)
+            _, request, _ = self._queued_changes.popleft()
+            self._outbox.queue_for_client(self.link, request)
         is_empty = self.is_trusted and not self.ledger.claim_count and not self.ledger.debts
         if is_empty:
             self.trust_list()
         else:
-            self.distrust_list()  # removals that the gate has left out would never be made up for
+            self.ledger.vacate_all()
+            self.mark_outdated(now)  # removals that the gate has left out would never be made up for
 
     def _send_notice(self, status: ListStatus, sequence: int = 0) -> None:
         """Queues a notice of the list's status, if the provider's endpoint understands notices."""
@@ -137,10 +143,15 @@ class Provider:
         """When the provider was sent the change that is still unanswered; infinite if there is none."""
         return math.inf if self._change is None else self._change.sent_at
 
-    def queue_change(self, request: Frame, now: float) -> None:
-        """Queues a REPLICATE request of the MetaService and tries to send the next change. Raises ``FramingError``."""
-        self._queued_changes.append((request, key_lists.replicated_changes(request.raw)))
-        self.send_next_change(now)
+    def queue_change(self, sequence: int, request: bytes, now: float) -> None:
+        """Sends or queues a REPLICATE request of the MetaService. Raises ``FramingError``."""
+        changes = key_lists.replicated_changes(request)
+        is_idle = self._change is None and self.is_registered and self.is_trusted and not self.ledger.debts
+        if is_idle:  # as usual; the queue of an idle provider is empty
+            self._send_change(sequence, request, changes, now)
+        else:
+            self._queued_changes.append((sequence, request, changes))
+            self.send_next_change(now)
 
     def send_next_change(self, now: float) -> None:
         """Sends a queued change of the MetaService, or else the oldest debts, unless a change is under way.
@@ -157,36 +168,32 @@ class Provider:
         if not owner.debts and not self.is_trusted:
             self.trust_list()
         while self._queued_changes:
-            if self._send_queued_change(now):
+            if self._send_change(*self._queued_changes.popleft(), now):
                 return
         if owner.debts and now >= self._retry_at:
             sequence = self._outbox.next_sequence()
             changes = owner.begin_debt_removal()
-            self._change = _PendingChange(sequence, len(changes), now, server_waits=False)
+            self._change = _PendingChange(sequence, len(changes), now, server_waits=False, left_out=())
             self._outbox.queue_for_client(self.link, key_lists.replicate_request(sequence, changes))
 
-    def _send_queued_change(self, now: float) -> bool:
-        """Sends the provider the oldest queued request, without its stale changes, and returns true.
+    def _send_change(self, sequence: int, request: bytes, changes: list[tuple[int, Entry]], now: float) -> bool:
+        """Sends the provider the MetaService's request, without its stale changes, and returns true.
 
         If no change is left, answers the MetaService directly and returns false.
         """
-        request, changes = self._queued_changes.popleft()
-        allowed = []
         left_out = []
-        for position, (operation, entry) in enumerate(changes):
-            if self.ledger.begin_change(operation, entry):
-                allowed.append((operation, entry))
-            else:
-                # The success of an addition would tell the MetaService that the block is on the provider's SSD.
-                result = framing.RESULT_OK if operation == REMOVE else framing.RESULT_NOT_FOUND
-                left_out.append((position, result))
-        change = _PendingChange(request.sequence, len(allowed), now, server_waits=True, left_out=left_out)
-        if not allowed:
+        for position in reversed(self.ledger.begin_changes(changes)):
+            operation, _ = changes.pop(position)
+            # The success of an addition would tell the MetaService that the block is on the provider's SSD.
+            left_out.append((position, framing.RESULT_OK if operation == REMOVE else framing.RESULT_NOT_FOUND))
+        change = _PendingChange(sequence, len(changes), now, True, left_out)
+        if not changes:
             self._outbox.queue_for_server(self.link, change.build_answer(()))
             return False
-        raw = key_lists.replicate_request(request.sequence, allowed) if left_out else request.raw
         self._change = change
-        self._outbox.queue_for_client(self.link, raw)
+        if left_out:
+            request = key_lists.replicate_request(sequence, changes)
+        self._outbox.queue_for_client(self.link, request)
         return True
 
     def reject_changes(self) -> None:
@@ -196,29 +203,29 @@ class Provider:
         """
         change = self._change
         if change is not None and change.server_waits:
-            self._outbox.reject(self.link, Frame(Opcode.REPLICATE, change.sequence, b""))
-            self._change = change._replace(server_waits=False)
+            self._outbox.reject(self.link, Opcode.REPLICATE, change.sequence)
+            change.server_waits = False
         while self._queued_changes:
-            request, _ = self._queued_changes.popleft()
-            self._outbox.reject(self.link, request)
+            sequence, _, _ = self._queued_changes.popleft()
+            self._outbox.reject(self.link, Opcode.REPLICATE, sequence)
 
-    def on_change_answered(self, answer: Frame, now: float) -> None:
+    def on_change_answered(self, sequence: int, answer: bytes, now: float) -> None:
         """Ends the change under way with the provider's answer, and answers the MetaService if that waits.
 
         An unconfirmed removal of debts is retried later. An answer to any other request passes only if the list is
         unguarded.
         """
         change = self._change
-        if change is None or change.sequence != answer.sequence:
+        if change is None or change.sequence != sequence:
             if not self.is_guarded:
-                self._outbox.queue_for_server(self.link, answer.raw)
+                self._outbox.queue_for_server(self.link, answer)
             return
         self._change = None
-        results = key_lists.parse_replicate_results(answer.raw, change.size)
-        confirmed = results is not None
+        confirmed = key_lists.has_replicated(answer, change.size)
         self.ledger.end_change(confirmed=confirmed)
         if change.server_waits:
-            raw = change.build_answer(results) if results and change.left_out else answer.raw
-            self._outbox.queue_for_server(self.link, raw)
+            if change.left_out and (results := key_lists.parse_replicate_results(answer, change.size)):
+                answer = change.build_answer(results)
+            self._outbox.queue_for_server(self.link, answer)
         elif not confirmed:
             self._retry_at = now + RETRY_SECONDS

@@ -4,48 +4,66 @@ from __future__ import annotations
 
 import bisect
 import collections
+from collections.abc import Iterator
 
-from kvtierd.memcache.key_lists import PLACE, Entry
+from kvtierd.memcache.key_lists import SIZE_FIELD_BYTES, Entry
 
 # The addresses are kept sorted within each region. In one list of a million, an insertion would move megabytes.
 REGION_BYTES = 32 * 1024 * 1024
 
 
-class RangeTable:
-    """Entries by address, with a search for overlapping ranges.
+def is_vacant(occupant: bytes) -> bool:
+    return len(occupant) == SIZE_FIELD_BYTES
 
-    Others may read ``entries``, and replace an entry by one of the same range.
+
+class RangeTable:
+    """Ranges by address, each with an entry or vacant.
+
+    A range outlives its entry, because the next block nearly always fits it exactly and then needs no search.
+
+    Attributes:
+        occupants: By address, the range's entry, or only that entry's size field if it is vacant. Others may read it,
+            and replace an occupant by one of the same size.
     """
 
+    __slots__ = ("_largest_bytes", "_regions", "occupants")
+
     def __init__(self) -> None:
-        self.entries: dict[int, Entry] = {}
+        self.occupants: dict[int, bytes] = {}
         self._regions: collections.defaultdict[int, list[int]] = collections.defaultdict(list)
         self._largest_bytes = 0
 
+    def entries(self) -> Iterator[Entry]:
+        return (occupant for occupant in self.occupants.values() if not is_vacant(occupant))
+
     def add(self, address: int, size_bytes: int, entry: Entry) -> None:
-        """Adds the entry at the address. The caller must ensure that the range is free."""
-        self.entries[address] = entry
+        """Adds the entry's range. The caller must ensure that no range overlaps it."""
+        self.occupants[address] = entry
         bisect.insort(self._regions[address // REGION_BYTES], address)
         self._largest_bytes = max(self._largest_bytes, size_bytes)
 
-    def pop(self, address: int) -> Entry:
+    def pop(self, address: int) -> bytes:
+        """Removes the range, and returns its occupant."""
         addresses = self._regions[address // REGION_BYTES]
         del addresses[bisect.bisect_left(addresses, address)]
-        return self.entries.pop(address)
+        return self.occupants.pop(address)
 
     def find_overlapping(self, address: int, size_bytes: int) -> list[int]:
-        """Returns the addresses of the entries that share a byte with this range, highest first."""
+        """Returns the addresses of the ranges that share a byte with this one, highest first."""
         end = address + size_bytes
         earliest = address - self._largest_bytes
         overlapping: list[int] = []
-        # Backwards from the end of the range, until an entry lies wholly before it.
+        # Backwards from the end of the range, until a range lies wholly before it.
         for region in range(end // REGION_BYTES, earliest // REGION_BYTES - 1, -1):
             addresses = self._regions.get(region, ())
             index = bisect.bisect_left(addresses, end)
             while index:
                 index -= 1
                 start = addresses[index]
-                if start < address and start + PLACE.unpack_from(self.entries[start])[0] <= address:
+                if start < address and start + self._size_bytes_at(start) <= address:
                     return overlapping
                 overlapping.append(start)
         return overlapping
+
+    def _size_bytes_at(self, address: int) -> int:
+        return int.from_bytes(self.occupants[address][:SIZE_FIELD_BYTES], "little")

@@ -21,10 +21,10 @@ import dataclasses
 from collections.abc import Hashable
 from typing import Any
 
-from kvtierd.endpoint.gate.grants import MAX_CLAIMS, GateCounters, GrantQueue, PendingGrant
+from kvtierd.endpoint.gate.grants import MAX_RANGES, GateCounters, GrantQueue, PendingGrant
 from kvtierd.endpoint.gate.list_status import NOTICE_OPCODE, ListStatus, read_label, with_label
 from kvtierd.endpoint.gate.lost_leases import LostLeases
-from kvtierd.endpoint.gate.outbox import FrameOutbox, Side
+from kvtierd.endpoint.gate.outbox import CLIENT, FrameOutbox, Side
 from kvtierd.endpoint.gate.provider import Provider
 from kvtierd.memcache import framing, key_lists
 from kvtierd.memcache.framing import COPY_OPCODES, WRITE_OPCODES, Frame, FramingError, Opcode
@@ -32,6 +32,8 @@ from kvtierd.memcache.key_lists import PLACE, MemoryGrant
 
 # The MetaService grants loads from a provider's memory for so long after its link has ended.
 UNMOUNT_SECONDS = 0.3
+_REPLICATE = int(Opcode.REPLICATE)
+_BATCH_UPDATE = int(Opcode.BATCH_UPDATE)
 
 
 @dataclasses.dataclass(slots=True)
@@ -48,14 +50,16 @@ class ReuseGate:
     Attributes:
         on: Whether new links bring it the frames of saves. Change it only while no link is open.
         off_reason: Why it has stopped keeping the lists true although it was on; empty if it has not.
+        was_overloaded: The reason is that it has stepped aside.
         doubt_reason: Why the pool may have wrong blocks, and must be purged; empty if there is no doubt.
         has_seen_ssds: A provider has announced SSDs. It stays true, since that provider may only be reconnecting.
         broken_replays: How many have ended early, leaving keys in the MetaService that belong to no provider.
     """
 
-    def __init__(self, *, max_claims: int = MAX_CLAIMS) -> None:
+    def __init__(self, *, max_ranges: int = MAX_RANGES) -> None:
         self.on = False
         self.off_reason = ""
+        self.was_overloaded = False
         self.doubt_reason = ""
         self.has_seen_ssds = False
         self.broken_replays = 0
@@ -64,7 +68,8 @@ class ReuseGate:
         self.lost_leases = LostLeases()
         self._links: collections.defaultdict[Hashable, _GatedLink] = collections.defaultdict(_GatedLink)
         self._providers: dict[int, Provider] = {}  # by rank
-        self._grants = GrantQueue(self._providers, self.outbox, self.counters, max_claims)
+        self._grants = GrantQueue(self._providers, self.outbox, self.counters, max_ranges)
+        self._may_hold_unparsed: list[Provider] = []  # see ``_hold_unparsed_grant``
         self._rebuilding = False
         self._rebuilt_ranks: set[int] = set()
         self._present_ranks: set[int] | None = None  # see ``distrust_absent_providers``
@@ -130,6 +135,11 @@ class ReuseGate:
                 provider.distrust_list()
                 provider.send_next_change(now)
 
+    def step_aside(self, now: float) -> None:
+        """Turns the gate off for good, because its thread cannot keep up with the saves."""
+        self.was_overloaded = True
+        self._turn_off("saves kept its thread on the master full", now)
+
     def has_provider(self, rank: int) -> bool:
         """Returns whether this rank has a link, and has begun to register memory on that link."""
         return rank in self._providers
@@ -143,11 +153,14 @@ class ReuseGate:
             provider.is_paused = False
             self._grants.release_ready(provider)
 
-    def tick(self, now: float) -> None:
-        """Times out overdue changes and grants, and repeats removals that have failed."""
+    def tick(self, now: float, late_seconds: float = 0.0) -> None:
+        """Times out overdue changes and grants, and repeats removals that have failed.
+
+        ``late_seconds``: by how much the gate's thread was late for this call.
+        """
         for provider in self._providers.values():
             provider.send_next_change(now)
-        self._grants.tick(now)
+        self._grants.tick(now, late_seconds)
 
     def as_dict(self) -> dict[str, Any]:
         """Returns the "gate" object of the endpoint's status."""
@@ -155,13 +168,14 @@ class ReuseGate:
         return {
             "on": self.is_guarding,
             "off_reason": self.off_reason,
+            "was_overloaded": self.was_overloaded,
             "in_doubt": self.in_doubt,
             "doubt_reason": self.doubt_reason,
             "has_seen_ssds": self.has_seen_ssds,
-            "keys": self._grants.claim_count,
+            "keys": sum(provider.ledger.claim_count for provider in providers),
             "ranks": sorted(self._providers),
             "replaying": sum(not provider.is_registered for provider in providers),
-            "outdated_lists": sum(provider.outdated_since is not None for provider in providers),
+            "outdated_lists": sum(p.is_guarded and p.outdated_since is not None for p in providers),
             **dataclasses.asdict(self.counters),
         }
 
@@ -174,14 +188,18 @@ class ReuseGate:
         unguarded.
         """
         _, opcode, _, sequence, _ = framing.HEADER.unpack_from(raw)
-        frame = Frame(opcode, sequence, raw)
-        handle = self._handle_client_frame if sender is Side.CLIENT else self._handle_server_frame
         try:
-            handle(link, frame, now)
+            if opcode != _REPLICATE:
+                handle = self._handle_client_frame if sender is CLIENT else self._handle_server_frame
+                handle(link, Frame(opcode, sequence, raw), now)
+            elif sender is CLIENT:
+                self._on_replicate_answered(link, sequence, raw, now)
+            else:
+                self._handle_replicate(link, sequence, raw, now)
         except FramingError as error:
             # A handler reads its frame before it changes anything, and reads none once the gate is off.
-            self._turn_off(f"it cannot read MemCache's frame with opcode {opcode}: {error}")
-            handle(link, frame, now)
+            self._turn_off(f"it cannot read MemCache's frame with opcode {opcode}: {error}", now)
+            self.receive(link, sender, raw, now)
 
     def on_link_closed(self, link: Hashable, now: float) -> None:
         """Forgets the link and drops its provider. The link's tap answers what the MetaService still waits for."""
@@ -190,25 +208,19 @@ class ReuseGate:
             self._drop_provider(closed.provider, now)
 
     def _handle_client_frame(self, link: Hashable, frame: Frame, now: float) -> None:
-        """Records a client's frame, and forwards ends of saves, registrations and awaited answers to REPLICATE.
+        """Records a client's frame, and forwards ends of saves and registrations.
 
-        A provider's answer to a change or a notice releases the grants that waited for that answer; after a change, the
-        next one is sent. Saves and answers to copies are only recorded, since the tap has forwarded them.
+        The confirmation of a notice releases the grants that waited for it. Saves and answers to copies are only
+        recorded, since the tap has forwarded them.
         """
         gated_link = self._links[link]
         provider = gated_link.provider
         if frame.opcode in WRITE_OPCODES:
             gated_link.allocations[frame.sequence] = (frame.raw, now)
-        elif frame.opcode == Opcode.BATCH_UPDATE:
+        elif frame.opcode == _BATCH_UPDATE:
             update = self._end_writes(frame.raw, now) if self.is_guarding else frame.raw
             # Only now, or the MetaService's addition of these keys could get here first, through another relay process.
             self.outbox.queue_for_server(link, update)
-        elif frame.opcode == Opcode.REPLICATE and provider is not None:
-            provider.on_change_answered(frame, now)
-            self._grants.release_ready(provider)
-            provider.send_next_change(now)
-        elif frame.opcode == Opcode.REPLICATE and not self.is_guarding:
-            self.outbox.queue_for_server(link, frame.raw)
         elif frame.opcode == NOTICE_OPCODE and provider is not None:
             provider.on_notice_confirmed(frame.sequence)
             self._grants.release_ready(provider)
@@ -233,7 +245,7 @@ class ReuseGate:
         self.outbox.queue_for_client(link, success)
 
     def _handle_server_frame(self, link: Hashable, frame: Frame, now: float) -> None:
-        """Passes a frame of the MetaService to the client: a grant when safe, a change of a list in its turn.
+        """Passes a frame of the MetaService to the client: a grant only when writing is safe.
 
         The answer to UNREGISTER is consumed, and begins the provider's replay. An unknown opcode turns the gate off,
         and its frame is held as a grant.
@@ -241,8 +253,6 @@ class ReuseGate:
         provider = self._links[link].provider
         if frame.opcode in WRITE_OPCODES:
             self._handle_save_grant(link, frame, now)
-        elif frame.opcode == Opcode.REPLICATE:
-            self._handle_replicate(link, provider, frame, now)
         elif frame.opcode in COPY_OPCODES:
             self._handle_copy_grant(link, frame, now)
         elif frame.opcode == Opcode.REGISTER:
@@ -253,32 +263,42 @@ class ReuseGate:
             if provider is not None:
                 self._begin_replay(provider, now)
         else:
-            self._turn_off(f"MemCache has sent the unknown opcode {frame.opcode}, which may grant memory")
+            self._turn_off(f"MemCache has sent the unknown opcode {frame.opcode}, which may grant memory", now)
             self._hold_unparsed_grant(PendingGrant(link, frame, None), now)
 
-    def _handle_replicate(
-        self, link: Hashable, provider: Provider | None, request: Frame, now: float
-    ) -> None:
-        """Queues the MetaService's change of a list for the provider, or rejects it before the replay has ended.
+    def _handle_replicate(self, link: Hashable, sequence: int, request: bytes, now: float) -> None:
+        """Gives the provider the MetaService's change of its list in turn, or rejects it before the replay has ended.
 
         A gate that is not guarding passes the request on unchanged.
         """
-        if not self.is_guarding:
-            self.outbox.queue_for_client(link, request.raw)
-        elif provider is None or provider.last_register is None:
+        provider = self._links[link].provider
+        if provider is not None and provider.is_guarded and provider.last_register is not None:
+            provider.queue_change(sequence, request, now)
+        elif self.is_guarding:
             # It was meant for an earlier link. If it waited, the MetaService would not finish the registration.
-            self.outbox.reject(link, request)
+            self.outbox.reject(link, _REPLICATE, sequence)
         else:
-            provider.queue_change(request, now)
+            self.outbox.queue_for_client(link, request)
 
-    def _turn_off(self, reason: str) -> None:
+    def _on_replicate_answered(self, link: Hashable, sequence: int, answer: bytes, now: float) -> None:
+        """Ends the provider's change, releases the grants that waited for it, and sends the next change."""
+        provider = self._links[link].provider
+        if provider is not None:
+            provider.on_change_answered(sequence, answer, now)
+            self._grants.release_ready(provider)
+            provider.send_next_change(now)
+        elif not self.is_guarding:
+            self.outbox.queue_for_server(link, answer)
+
+    def _turn_off(self, reason: str, now: float) -> None:
         """Stops guarding all lists for good, records the reason, and distrusts absent providers. Acts only once."""
         if self.off_reason:
             return
         self.off_reason = reason
         self.distrust_absent_providers()
+        self._may_hold_unparsed = list(self._providers.values())
         for provider in self._providers.values():
-            provider.stop_guarding()
+            provider.stop_guarding(now)
 
     def _record_doubt(self, provider: Provider, reason: str) -> None:
         """Distrusts the provider's list and records why the pool must be purged."""
@@ -445,8 +465,18 @@ class ReuseGate:
         self._grants.add(PendingGrant(link, request, memory), memory, now, now)
 
     def _hold_unparsed_grant(self, grant: PendingGrant, now: float) -> None:
-        """Holds a grant that may lie anywhere, until the pause has ended and no list counts as gated any more."""
-        self._grants.hold(grant, [p for p in self._providers.values() if p.ledger.debts or p.is_paused], now)
+        """Holds a grant that may lie anywhere, while a provider is paused or still depends on the gate.
+
+        It does until its list is known as outdated, and the last change that the gate has let through is answered.
+        """
+        # The list only shrinks, so that a save soon costs nothing for each provider.
+        self._may_hold_unparsed = [
+            provider
+            for provider in self._may_hold_unparsed
+            if (provider.ledger.debts or provider.ledger.adding) and self._providers.get(provider.rank) is provider
+        ]
+        may_be_paused = self.lost_leases.may_be_in_use
+        self._grants.hold(grant, self._providers.values() if may_be_paused else self._may_hold_unparsed, now)
 
     def _end_writes(self, update: bytes, now: float) -> bytes:
         """Records the ends of writes that a client reports, and returns the request to pass to the MetaService.
@@ -460,13 +490,15 @@ class ReuseGate:
                 superseded_keys.add(key)
                 continue  # none of this memory can be granted now
             owner = provider.ledger
+            if owner.end_open_write(key, operation, is_complete=is_complete):
+                continue  # as usual: it was granted during this link, and its memory not since
             has_lost_lease = owner.is_from_earlier_link(operation)
             if (has_lost_lease and not provider.is_paused) or owner.was_overtaken(key, operation):
                 self._record_doubt(
                     provider, "a save has outlasted its lease, and may have overwritten other blocks"
                 )
                 provider.send_next_change(now)
-            if has_lost_lease or not owner.end_write(key, operation, is_complete=is_complete):
+            if has_lost_lease or owner.is_being_written(key):
                 superseded_keys.add(key)
         # The MetaService goes by the key alone. If it has dropped a key during the write, and that key is being saved
         # anew, it would make the unfinished block readable.
@@ -481,4 +513,4 @@ class ReuseGate:
         for entry in memory.entries:
             _, _, rank, _ = PLACE.unpack_from(entry)
             if provider := self._providers.get(rank):
-                provider.ledger.end_write(key_lists.key_of(entry), memory.operation, is_complete=is_complete)
+                provider.ledger.end_open_write(key_lists.key_of(entry), memory.operation, is_complete=is_complete)

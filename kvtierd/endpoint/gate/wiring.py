@@ -7,6 +7,7 @@ The links' own limits on requests in flight bound what the socket has to buffer.
 from __future__ import annotations
 
 import asyncio
+import collections
 import functools
 import itertools
 import socket
@@ -15,12 +16,14 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple, cast
 
+from kvtierd.endpoint.gate.load import LoadMeter
 from kvtierd.endpoint.gate.outbox import Side
 from kvtierd.endpoint.gate.reuse import ReuseGate
 from kvtierd.endpoint.gate.tap import Deliver
 from kvtierd.memcache.framing import OPCODE_AT, WRITE_OPCODES
 
 _ENVELOPE = struct.Struct("<QBI")
+_SIDES = tuple(Side)
 # No link has this number. The gate's first envelope has it, and says that the gate forwards REMOVE_ALL. A new
 # ``CHANNEL_VERSION`` would instead leave a running 0.6.0 endpoint without relay processes, since it starts
 # those of the installed code.
@@ -45,6 +48,8 @@ class LocalGate:
     def __init__(self, core: ReuseGate, on_change: Callable[[GateSignals], None]) -> None:
         self.core = core
         self.signals = GateSignals()
+        self.load = LoadMeter()
+        self.relay_sockets: set[RemoteGateServer] = set()
         self._on_change = on_change
         self._flush_is_due = False
 
@@ -59,7 +64,9 @@ class LocalGate:
 
     def send(self, link: Deliver, sender: Side, frame: bytes) -> None:
         """Hands the frame to the gate, and schedules the delivery of the frames that result."""
-        self.core.receive(link, sender, frame, time.monotonic())
+        now = time.monotonic()
+        self.core.receive(link, sender, frame, now)
+        self.load.gate_seconds += time.monotonic() - now
         # The request of a save is only noted, and is most of what comes without an effect.
         if sender is Side.SERVER or frame[OPCODE_AT] not in WRITE_OPCODES:
             self._flush_soon()
@@ -69,9 +76,12 @@ class LocalGate:
         self.core.on_link_closed(link, time.monotonic())
         self._flush_soon()
 
-    def tick(self, now: float) -> None:
-        """Runs the gate's timeouts, and schedules the delivery of the frames that result."""
-        self.core.tick(now)
+    def tick(self, now: float, late_seconds: float) -> None:
+        """Runs the gate's timeouts, turns an overloaded gate off, and schedules the delivery of the frames that result."""
+        self.core.tick(now, late_seconds)
+        self.load.sample(now, time.thread_time(), self.core.counters.replayed_keys)
+        if self.load.stays_overloaded and self.core.is_guarding:
+            self.core.step_aside(now)
         self._flush_soon()
 
     def purge(self) -> None:
@@ -83,12 +93,10 @@ class LocalGate:
         """Refreshes ``signals`` and, if they have changed, calls ``on_change`` with the former signals."""
         core = self.core
         has_lost_leases = core.lost_leases.may_be_in_use
-        signals = GateSignals(
-            core.doubt_reason, core.off_reason, core.broken_replays, has_lost_leases, core.pauses_saves
-        )
+        signals = (core.doubt_reason, core.off_reason, core.broken_replays, has_lost_leases, core.pauses_saves)
         if signals != self.signals:
             former = self.signals
-            self.signals = signals
+            self.signals = GateSignals(*signals)
             self._on_change(former)
 
     def _flush_soon(self) -> None:
@@ -98,12 +106,22 @@ class LocalGate:
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
-        """Announces changed signals, and then delivers all frames of the gate's outbox to their links."""
         self._flush_is_due = False
+        self.deliver(busy_since=time.monotonic())
+
+    def deliver(self, busy_since: float) -> None:
+        """Announces changed signals, and then delivers all frames of the gate's outbox. Not for a link to call.
+
+        The time from ``busy_since`` until then counts as the gate's.
+        """
         self.announce_changes()
-        while self.core.outbox:
-            link, receiver, frame = self.core.outbox.popleft()
-            cast("Deliver", link)(receiver, frame)
+        outbox = cast("collections.deque[tuple[Deliver, Side, bytes]]", self.core.outbox)
+        while outbox:
+            link, receiver, frame = outbox.popleft()
+            link(receiver, frame)
+        for relay_socket in self.relay_sockets:
+            relay_socket.flush()
+        self.load.gate_seconds += time.monotonic() - busy_since
 
 
 class _GateSocket(asyncio.Protocol):
@@ -112,7 +130,7 @@ class _GateSocket(asyncio.Protocol):
     def __init__(self) -> None:
         self._links: dict[int, Deliver] = {}
         self._transport: asyncio.Transport | None = None
-        self._received = bytearray()
+        self._received = b""
         self._unsent: list[bytes] = []
 
     async def connect(self, end: socket.socket) -> None:
@@ -121,34 +139,32 @@ class _GateSocket(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
-        self._flush()
+        self.flush()
 
-    def data_received(self, data: bytes) -> None:
-        self._received += data
-        while len(self._received) >= _ENVELOPE.size:
-            number, side, frame_bytes = _ENVELOPE.unpack_from(self._received)
-            end = _ENVELOPE.size + frame_bytes
-            if len(self._received) < end:
-                return
-            frame = bytes(self._received[_ENVELOPE.size : end])
-            del self._received[:end]
-            self._handle_frame(number, Side(side), frame)
-
-    def _handle_frame(self, number: int, side: Side, frame: bytes) -> None:
-        raise NotImplementedError
+    def _unpack(self, data: bytes) -> list[tuple[int, Side, bytes]]:
+        """Returns the link's number, the side and the frame of each envelope that ``data`` completes."""
+        data = self._received + data
+        envelopes = []
+        end = 0
+        while (frame_at := end + _ENVELOPE.size) <= len(data):
+            number, side, frame_bytes = _ENVELOPE.unpack_from(data, end)
+            if frame_at + frame_bytes > len(data):
+                break
+            end = frame_at + frame_bytes
+            envelopes.append((number, _SIDES[side], data[frame_at:end]))
+        self._received = data[end:]
+        return envelopes
 
     def _queue_frame(self, number: int, side: Side, frame: bytes) -> None:
-        """Queues the frame in its envelope, to be written in the next turn of the event loop."""
-        if not self._unsent:
-            asyncio.get_running_loop().call_soon(self._flush)  # one system call for the frames of many links
+        """Queues the frame in its envelope, so that ``flush`` needs one system call for the frames of many links."""
         self._unsent += (_ENVELOPE.pack(number, side, len(frame)), frame)
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
         """Writes the queued frames.
 
         The frames stay queued before the socket is connected, and are dropped once it closes.
         """
-        if self._transport is None:
+        if self._transport is None or not self._unsent:
             return
         if not self._transport.is_closing():
             self._transport.write(b"".join(self._unsent))
@@ -175,24 +191,30 @@ class RemoteGate(_GateSocket):
         if link not in self._numbers:
             number = self._numbers[link] = next(self._next_numbers)
             self._links[number] = link
-        self._queue_frame(self._numbers[link], sender, frame)
+        self._send_soon(self._numbers[link], sender, frame)
 
     def close(self, link: Deliver) -> None:
         """Forgets a known link, and tells the endpoint's gate that the link has closed."""
         number = self._numbers.pop(link, None)
         if number is not None:
             del self._links[number]
-            self._queue_frame(number, Side.CLIENT, b"")
+            self._send_soon(number, Side.CLIENT, b"")
+
+    def _send_soon(self, number: int, side: Side, frame: bytes) -> None:
+        if not self._unsent:
+            asyncio.get_running_loop().call_soon(self.flush)
+        self._queue_frame(number, side, frame)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._on_lost()
 
-    def _handle_frame(self, number: int, side: Side, frame: bytes) -> None:
-        """Delivers the gate's frame to the numbered link, unless that has closed, or notes the gate's greeting."""
-        if number == _GREETING:
-            self.forwards_remove_all = True
-        elif link := self._links.get(number):  # it may have closed while the frame was on its way
-            link(side, frame)
+    def data_received(self, data: bytes) -> None:
+        """Delivers the gate's frames to their links, unless those have closed, and notes the gate's greeting."""
+        for number, side, frame in self._unpack(data):
+            if number == _GREETING:
+                self.forwards_remove_all = True
+            elif link := self._links.get(number):  # it may have closed while the frame was on its way
+                link(side, frame)
 
 
 class RemoteGateServer(_GateSocket):
@@ -203,17 +225,27 @@ class RemoteGateServer(_GateSocket):
         self._gate = gate
         self._queue_frame(_GREETING, Side.CLIENT, b"")
 
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._gate.relay_sockets.add(self)
+        super().connection_made(transport)
+
     def connection_lost(self, exc: Exception | None) -> None:
         """Tells the gate that all links of the relay process have closed."""
+        self._gate.relay_sockets.discard(self)
         while self._links:
             _, link = self._links.popitem()
             self._gate.close(link)
 
-    def _handle_frame(self, number: int, side: Side, frame: bytes) -> None:
-        """Hands the numbered link's frame to the gate. An empty frame closes the link."""
-        if number not in self._links:
-            self._links[number] = functools.partial(self._queue_frame, number)
-        if frame:
-            self._gate.send(self._links[number], side, frame)
-        else:
-            self._gate.close(self._links.pop(number))
+    def data_received(self, data: bytes) -> None:
+        """Hands the links' frames to the gate, and delivers what results. An empty frame closes its link."""
+        now = time.monotonic()
+        core = self._gate.core
+        for number, side, frame in self._unpack(data):
+            link = self._links.get(number)
+            if link is None:
+                link = self._links[number] = functools.partial(self._queue_frame, number)
+            if frame:
+                core.receive(link, side, frame, now)
+            else:
+                core.on_link_closed(self._links.pop(number), now)
+        self._gate.deliver(busy_since=now)

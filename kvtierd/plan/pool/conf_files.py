@@ -22,6 +22,10 @@ from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.units import pool_id
 from kvtierd.settings import Settings
 
+# How many changes of a provider's list the MetaService sends at once. MemCache's default is 8, and this its maximum.
+BATCH_LIMIT_KEY = "ock.mmc.storage.async_flush.batch_limit"
+BATCH_LIMIT = 1024
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MemcacheConf:

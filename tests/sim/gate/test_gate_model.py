@@ -13,7 +13,7 @@ from kvtierd.endpoint.gate.ledger import ClaimLedger
 from kvtierd.endpoint.gate.lost_leases import LostLeases
 from kvtierd.endpoint.gate.provider import Provider
 from kvtierd.endpoint.gate.reuse import ReuseGate
-from tests.sim.gate.world import World
+from tests.sim.gate.world import STEPS, World
 
 RUNS = int(os.environ.get("GATE_RUNS") or 1000)
 MAX_RUNS_FOR_A_MUTANT = 4000
@@ -32,10 +32,10 @@ MUTANTS = {
         "rank == added_rank",
         "False",
     ),
-    "late additions pass": (ClaimLedger.begin_change, "return False", "return True"),
-    "an unfinished write is listed": (ClaimLedger.begin_change, " and address not in self._writing", ""),
+    "late additions pass": (ClaimLedger.begin_changes, "stale.append(position)", "pass"),
+    "an unfinished write is listed": (ClaimLedger.begin_changes, " and address not in self._writing", ""),
     "a key that is added again loses its claim": (
-        ClaimLedger.begin_change,
+        ClaimLedger.begin_changes,
         "self._removing.discard(address)",
         "pass",
     ),
@@ -58,6 +58,13 @@ MUTANTS = {
     ),
     "a list is trusted before it is erased": (Provider.send_next_change, "not owner.debts and ", ""),
     "two changes are under way": (Provider.send_next_change, " or self._change is not None", ""),
+    "a change overtakes the one under way": (Provider.queue_change, "self._change is None and ", ""),
+    "a block takes a range of another size": (
+        ClaimLedger.claim,
+        "occupant[:SIZE_FIELD_BYTES] == entry[:SIZE_FIELD_BYTES]",
+        "bool(occupant)",
+    ),
+    "a block that fits leaves no debt": (ClaimLedger.claim, "self._end_claim(address, occupant)", "pass"),
     "a purge leaves the lists": (ReuseGate.purge, "provider.distrust_list()", "pass"),
     "a broken replay stays in the index": (ReuseGate._add_provider, "registration.media", "()"),
     "a grant outlives its mount": (
@@ -98,8 +105,20 @@ MUTANTS = {
         "False",
     ),
     "a first save completes a second": (ReuseGate._end_writes, "if superseded_keys else", "if False else"),
-    "a gate turns off and leaves the lists": (ReuseGate._turn_off, "provider.stop_guarding()", "pass"),
-    "a gate that has turned off holds no grant": (ReuseGate._hold_unparsed_grant, "p.ledger.debts or ", ""),
+    "a gate turns off and leaves the lists": (ReuseGate._turn_off, "provider.stop_guarding(now)", "pass"),
+    "a gate that has turned off holds no grant": (ReuseGate._hold_unparsed_grant, "provider.ledger.debts or ", ""),
+    "a gate steps aside and leaves the lists gated": (Provider.stop_guarding, "self.is_guarded = False", "return"),
+    "a gate steps aside and forgets its claims": (Provider.stop_guarding, "self.ledger.vacate_all()", "pass"),
+    "a gate steps aside under a block on its way to an SSD": (
+        grants._must_wait,
+        "grant.memory is None and provider.ledger.adding",
+        "False",
+    ),
+    "debts are written off before the list is known as outdated": (
+        Provider.stop_guarding,
+        "self.mark_outdated(now)",
+        "self.mark_outdated(now); self.ledger.write_off_debts()",
+    ),
 }
 
 
@@ -119,6 +138,11 @@ FAULTS_FOR = {
     "a closed link's copies are forgotten": ["crash"],
     "a new endpoint assumes no copies": ["kill_endpoint"],
     "a gate that has turned off holds no grant": ["send_unknown_opcode"],
+    "a change overtakes the one under way": [],
+    "a gate steps aside and leaves the lists gated": ["step_aside"],
+    "a gate steps aside and forgets its claims": ["step_aside"],
+    "a gate steps aside under a block on its way to an SSD": ["step_aside"],
+    "debts are written off before the list is known as outdated": ["step_aside"],
 }
 
 
@@ -130,7 +154,15 @@ def test_no_key_points_at_wrong_bytes_and_keys_outlive_faults():
         assert not world.gate.in_doubt, f"seed {seed}"
         counts += world.counts
     reached = ("kept", "saves across a break", "loads across a break", "outdated lists", "late saves")
+    reached += ("steps aside with open saves", "steps aside with changes under way")
     assert min(counts[name] for name in reached) > RUNS / 100, counts
+
+
+@pytest.mark.search
+@pytest.mark.parametrize("seed", range(RUNS // 25))
+def test_the_gate_may_step_aside_before_any_step_of_a_run(seed):
+    for step_number in range(STEPS // 3):
+        assert World(seed).run(step_aside_at=step_number) is None, f"before step {step_number}"
 
 
 @pytest.mark.search

@@ -51,6 +51,7 @@ FAULTS = (
     "purge",
     "stall_save",
     "send_unknown_opcode",
+    "step_aside",
 )
 
 
@@ -80,6 +81,7 @@ class Copy:
     granted_at: float
     cells_left: list[int]
     is_seen: bool = True
+    reports_its_end: bool = True
 
 
 class World:
@@ -103,6 +105,7 @@ class World:
         self.histories = {}
         self.saved_histories = {}
         self.after_saving = []
+        self.guarded_changes = set()  # any other is protected by the MetaService's lease, which is not modelled
         self.link = None
         # The client.
         self.client_link = next(self.numbers)
@@ -119,12 +122,15 @@ class World:
         self._new_gate(on=True)
         self.cut()
 
-    def run(self):
+    def run(self, step_aside_at=None):
         """Returns the first step after which a key that is relied on has wrong or purged bytes, or ``None``."""
         for number, step in enumerate(self._draw_steps()):
             self.now += 0.001
             try:
                 self._end_overdue_copies()
+                if number == step_aside_at:
+                    self.step_aside()
+                    self._deliver()
                 getattr(self, step)()
                 self._deliver()
                 self._check_bytes()
@@ -204,6 +210,8 @@ class World:
                 self.saved_histories = dict(self.histories)  # sooner than a new key can be listed and evicted
         elif (opcode, side) == (Opcode.REPLICATE, Side.CLIENT):
             self.unapplied.append(frame)
+            if self.gate.is_guarding:
+                self.guarded_changes.add(frame)
         elif opcode == Opcode.UNREGISTER:
             if frame == key_lists.unregister_request(sequence_of(frame), 0, [DRAM]):
                 self._unmount()
@@ -277,7 +285,7 @@ class World:
     @property
     def _sees_each_grant_at_once(self):
         """Only then can the gate keep the end of a key's first save from completing its second; MemCache does not."""
-        return self.gate.is_guarding and self.max_claims > 1 and not self.grants_on_their_way
+        return self.gate.is_guarding and self.max_ranges > 1 and not self.grants_on_their_way
 
     def pass_grant(self):
         if self.grants_on_their_way:
@@ -294,7 +302,8 @@ class World:
             return
         saves.remove(save)
         self.counts["saves across a break"] += not save.is_seen
-        self._send(self.client_link, Side.CLIENT, frames.write_ended(save.operation, save.entry))
+        if save.reports_its_end:
+            self._send(self.client_link, Side.CLIENT, frames.write_ended(save.operation, save.entry))
 
     def begin_load(self):
         if self.readable and self._is_open and len(self.loads) < 2:
@@ -338,7 +347,8 @@ class World:
         for operation, entry in changes:
             if operation != REMOVE:
                 self.listed.setdefault(key_of(entry), entry)
-                if self.gate.is_guarding and not self.purge_due and not self._is_true(entry, any_purge=True):
+                is_guarded = request in self.guarded_changes and not self.purge_due
+                if is_guarded and not self._is_true(entry, any_purge=True):
                     raise WrongBytesError("on their way to an SSD")
             elif self.listed.get(key_of(entry)) == entry:
                 del self.listed[key_of(entry)]
@@ -494,9 +504,22 @@ class World:
         if self.gate.on and self.is_mounted and not self.asked and not self.allocated:
             self.gate.receive(self.client_link, Side.SERVER, framing.encode_frame(31, 1, bytes(8)), self.now)
 
+    def step_aside(self):
+        """The gate's thread has stayed overloaded. That can come at any moment."""
+        if self.gate.is_guarding:
+            self.counts["steps aside with open saves"] += bool(self.asked or self.saves)
+            self.counts["steps aside with changes under way"] += bool(self.unapplied)
+            self.gate.step_aside(self.now)
+            self._keep_evicted_saves_from_ending()
+
+    def _keep_evicted_saves_from_ending(self):
+        """Without the gate, MemCache needs this of a save whose key was evicted and is being saved anew; see ``allocate``."""
+        for save in self.saves:
+            save.reports_its_end &= self.allocated.get(key_of(save.entry), save.entry) == save.entry
+
     def _new_gate(self, *, on):
-        self.max_claims = self.random.choice((1, 9, 9, 9))
-        self.gate = reuse.ReuseGate(max_claims=self.max_claims)
+        self.max_ranges = self.random.choice((1, STEPS, STEPS, STEPS))
+        self.gate = reuse.ReuseGate(max_ranges=self.max_ranges)
         self.gate.on = on
         self.is_rebuilding = False
         if self.link is not None:

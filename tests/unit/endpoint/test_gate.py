@@ -264,9 +264,9 @@ def test_a_read_from_an_ssd_waits_for_its_owner_and_is_never_refused(driver):
     assert driver.take("provider", Side.CLIENT, Opcode.BATCH_BLOB_COPY) == [frames.read_from_ssd(9, NEW)]
 
 
-@pytest.mark.parametrize(("max_claims", "is_listed"), [(2, True), (1, False)])
-def test_beyond_its_bound_a_key_is_saved_but_gets_into_no_list(max_claims, is_listed):
-    driver = GateDriver(max_claims=max_claims)
+@pytest.mark.parametrize(("max_ranges", "is_listed"), [(2, True), (1, False)])
+def test_beyond_its_bound_a_key_is_saved_but_gets_into_no_list(max_ranges, is_listed):
+    driver = GateDriver(max_ranges=max_ranges)
     driver.replay([OLD])
     driver.allocate(1, ELSEWHERE)
     driver.receive("writer", Side.CLIENT, frames.write_ended(1, ELSEWHERE))
@@ -274,7 +274,54 @@ def test_beyond_its_bound_a_key_is_saved_but_gets_into_no_list(max_claims, is_li
 
     assert driver.grants() == [True]
     assert bool(driver.take("provider", Side.CLIENT, Opcode.REPLICATE)) == is_listed
-    assert driver.gate.as_dict()["keys"] == max_claims
+    assert driver.gate.as_dict()["keys"] == max_ranges
+
+
+def test_a_vacant_range_counts_toward_the_bound_but_takes_a_block_that_fits_it():
+    driver = GateDriver(max_ranges=1)
+    driver.replay([OLD])
+    driver.receive("provider", Side.SERVER, key_lists.replicate_request(50, [(REMOVE, OLD)]))
+    driver.confirm()
+    driver.wait(0.1)
+    assert driver.gate.as_dict()["keys"] == 0
+
+    driver.allocate(1, ELSEWHERE)
+    assert (driver.gate.as_dict()["keys"], driver.gate.counters.unguarded_keys) == (0, 1)
+    driver.allocate(2, frames.entry(b"fits", 0, size=2))
+    assert (driver.gate.as_dict()["keys"], driver.gate.counters.unguarded_keys) == (1, 1)
+    assert driver.grants() == [True, True]
+
+
+@pytest.mark.parametrize(("late_seconds", "grants"), [(0.0, [False]), (RECORD_WAIT_SECONDS, [])])
+def test_a_gate_that_is_behind_refuses_no_save_for_its_own_delay(driver, late_seconds, grants):
+    driver.allocate(1, NEW)
+    driver.wait(REMOVAL_WAIT_SECONDS)
+    driver.gate.tick(driver.now + RECORD_WAIT_SECONDS + 0.1, late_seconds)
+    assert driver.grants() == grants
+
+
+def test_a_gate_that_has_stepped_aside_holds_saves_only_until_the_lists_are_known_as_outdated(driver):
+    driver.gate.step_aside(driver.now)
+    driver.allocate(1, NEW)
+    assert driver.grants() == []
+    driver.confirm_notice()
+    driver.allocate(2, ELSEWHERE)
+
+    assert driver.grants() == [True, True]
+    status = driver.gate.as_dict()
+    assert (status["on"], status["was_overloaded"]) == (False, True)
+    assert (status["keys"], status["outdated_lists"], status["held_saves"]) == (0, 0, 1)
+
+
+def test_after_stepping_aside_no_save_overwrites_a_block_on_its_way_to_an_ssd(driver):
+    driver.add(OLD)
+    driver.wait(CHANGE_WAIT_SECONDS)  # the gate answers for the provider, which ends the MetaService's lease
+    driver.gate.step_aside(driver.now)
+    driver.confirm_notice()
+    driver.allocate(1, NEW)
+    assert driver.grants() == []
+    driver.confirm()
+    assert driver.grants() == [True]
 
 
 def test_the_gate_answers_outdated_changes_itself():
