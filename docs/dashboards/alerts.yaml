@@ -175,9 +175,9 @@ groups:
         annotations:
           summary: the reuse gate on {{ $labels.instance }} has turned itself off; a crash would empty the pool
           description: >-
-            The gate met a message that it cannot read. The pool works, but a crash of the MetaService purges it. `kvtierctl
-            status` has the reason, and `kvtierctl restart endpoint` turns the gate on. If that does not last, set `[pool]
-            reuse_gate = false` and report it with `kvtierctl support-bundle`.
+            Saves kept the gate's thread full, or it met a message that it cannot read. The pool works, but a crash of the
+            MetaService purges it. `kvtierctl status` has the reason and the remedy. Only `kvtierctl restart endpoint` turns the
+            gate on again.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdgateoff'
       - alert: KvtierdSavesRefused
         expr: >-

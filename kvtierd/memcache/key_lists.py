@@ -117,7 +117,10 @@ def parse_replicate_results(answer: bytes, change_count: int) -> tuple[int, ...]
 def has_replicated(answer: bytes, change_count: int) -> bool:
     """Returns whether an answer to REPLICATE reports success, and has a result for each change."""
     has_room_for_results = len(answer) >= _REPLICATE_RESULTS_AT + 4 * change_count
-    return has_room_for_results and _REPLICATE_HEAD.unpack_from(answer, FIELDS_AT) == (framing.RESULT_OK, change_count)
+    return has_room_for_results and _REPLICATE_HEAD.unpack_from(answer, FIELDS_AT) == (
+        framing.RESULT_OK,
+        change_count,
+    )
 
 
 def replicate_answer(sequence: int, results: Sequence[int]) -> bytes:
@@ -333,7 +336,9 @@ class _FieldReader:
         """Reads a vector that has, for each key, a vector of the blob descriptions of its copies."""
         copies: list[Sequence[bytes]] = []
         for _ in range(self.read_count()):
-            if self._frame.startswith(_ONE, self.at):  # as usual; ``check_end`` notices a frame that is too short
+            if self._frame.startswith(
+                _ONE, self.at
+            ):  # as usual; ``check_end`` notices a frame that is too short
                 self.at = end = self.at + _COUNT.size + BLOB_BYTES
                 copies.append((self._frame[end - BLOB_BYTES : end],))
             else:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from kvtierd import __version__
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.wording import join_names, pluralize
+from kvtierd.plan.memcache.batch_limit import BATCH_LIMIT_KEY
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.units import ENDPOINT_ID
 from kvtierd.pool.endpoint_status import EndpointStatus
@@ -19,6 +20,10 @@ BUSY_GATE_LOAD = 0.5
 SAVES_PAUSED_NOTE = (
     "the pool takes no saves for some seconds, since a copy from before a broken link may still be open;"
     " lookups and loads go on"
+)
+BATCH_LIMIT_NOTE = (
+    "another node has SSDs, which may lose blocks under load with the batches that this master's MetaService sends."
+    f' Write [meta] conf = {{ "{BATCH_LIMIT_KEY}" = "8" }} on all nodes, and apply it'
 )
 LONG_DRAIN = ProblemKind("tier.long-drain", "All lookups miss, because a drain of the pool does not end.")
 GATE_OFF = ProblemKind(

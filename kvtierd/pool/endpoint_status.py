@@ -5,6 +5,7 @@ from __future__ import annotations
 from pydantic import AliasPath, BaseModel, Field
 
 from kvtierd.base.tasks import TaskFailure
+from kvtierd.endpoint.gate.load import FULL_LOAD
 
 
 class EndpointClient(BaseModel, frozen=True, populate_by_name=True):
@@ -67,6 +68,7 @@ class GateStatus(BaseModel, frozen=True):
     was_overloaded: bool = False
     load: float | None = None
     doubt_reason: str = ""
+    has_seen_ssds: bool = False
     refused_saves: int = 0
     outdated_lists: int = 0
     ranks: frozenset[int] = frozenset()

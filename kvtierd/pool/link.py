@@ -16,6 +16,7 @@ from kvtierd.memcache.health import ExpectedPool
 from kvtierd.node.planning.inputs import make_toolchain, purge_script
 from kvtierd.node.state import Node
 from kvtierd.plan.docker import IMAGE_PYTHON, container_of, exec_argv
+from kvtierd.plan.memcache.batch_limit import raises_batch_limit
 from kvtierd.plan.memcache.crash_purge import why_crash_purges, why_no_gate
 from kvtierd.plan.model import UnitSpec
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
@@ -24,6 +25,7 @@ from kvtierd.pool.controller import PoolController
 from kvtierd.pool.drain import PoolDrains
 from kvtierd.pool.endpoint_events import EndpointEvents
 from kvtierd.pool.endpoint_health import (
+    BATCH_LIMIT_NOTE,
     SAVES_PAUSED_NOTE,
     describe_outdated_endpoint,
     endpoint_notes,
@@ -246,15 +248,16 @@ class PoolLink:
         return plan is None or why_no_gate(self._node.settings, plan.memcache_version) is None
 
     def notes(self) -> list[str]:
-        """Returns status notes on a pause of saves, a drain, outdated key lists and an endpoint of another release."""
+        """Returns status notes on a pause of saves, a drain, the reuse gate and an endpoint of another release."""
         plan = self._node.plan
         notes = [SAVES_PAUSED_NOTE] if self.saves_paused else []
         if self.status is None or plan is None:
             return notes
-        notes += endpoint_notes(self.status, self.drains.actions)
-        note = describe_outdated_endpoint(
-            self.status, plan, keys_outlive_endpoint=self._keys_outlive_endpoint()
-        )
+        notes += endpoint_notes(self.status, self._node.membership.name, self.drains.actions)
+        if self.status.gate.has_seen_ssds and raises_batch_limit(self._node.settings, plan.memcache_version):
+            notes.append(BATCH_LIMIT_NOTE)  # a node plans without knowing the other nodes' disks
+        keeps_keys = self._keys_outlive_endpoint() and not self.status.gate.off_reason
+        note = describe_outdated_endpoint(self.status, plan, keys_outlive_endpoint=keeps_keys)
         return [*notes, note] if note else notes
 
     def why_crash_purges(self) -> str | None:
@@ -340,7 +343,9 @@ class PoolLink:
         if self.status is None:
             return []
         refuses_saves = self._endpoint_events.is_refusing_saves
-        return endpoint_problems(self.status, self.drains.actions, refuses_saves=refuses_saves)
+        return endpoint_problems(
+            self.status, self._node.membership.name, self.drains.actions, refuses_saves=refuses_saves
+        )
 
     @property
     def saves_paused(self) -> bool:

@@ -19,6 +19,7 @@ from kvtierd.emulator.build import ensure_driver
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import KvtierError
 from kvtierd.node.planning.inputs import emulator_cache_directory
+from kvtierd.plan.memcache.batch_limit import BATCH_LIMIT_KEY
 from kvtierd.quantities import GIB, MIB
 from tests.faults.schedule import DEFAULT_EVICT_HIGH, Setup
 from tests.faults.traffic import EXIT_BUG
@@ -34,7 +35,7 @@ from tests.support.waiting import wait_until
 POLL_SECONDS = 0.5
 RESTART_SECONDS = 1.0
 STARTING = threading.Lock()  # two clients that started at once would get the same names for their files
-BATCH_LIMIT = "ock.mmc.storage.async_flush.batch_limit"
+
 ENGINES = ("ref", "second")
 ENGINE = {"plugin": "refengine", "args": {"preset": "tiny", "l1": "640KiB"}}
 # A run has more faults than the default limits allow restarts for. A pool that grew would have no known capacity.
@@ -250,7 +251,7 @@ class Lab:
         pool = {"dram": f"{count * setup.allocated_mib}MiB", "protocol": setup.protocol}
         if setup.evict_high != DEFAULT_EVICT_HIGH:
             pool |= {"evict_high": setup.evict_high, "evict_low": setup.evict_high - 1}
-        meta = {"conf": {BATCH_LIMIT: str(setup.batch_limit)}} if setup.batch_limit else {}
+        meta = {"conf": {BATCH_LIMIT_KEY: str(setup.batch_limit)}} if setup.batch_limit else {}
         engines = None
         if setup.providers == "engines":
             pool["placement"] = "engine"

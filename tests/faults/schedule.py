@@ -42,7 +42,7 @@ SMALL_WITH_SSD_MIB = 48
 LARGE_MIB = 128  # holds enough keys for a replay and a purge that can be hit
 DEVICE_MIB = 1024  # the least that a provider can have over the protocols of the cards
 DEFAULT_EVICT_HIGH = 90
-HIGH_BATCH_LIMIT = 1024
+LOW_BATCH_LIMIT = 8  # MemCache's own
 
 STEP = re.compile(r"(?:in (\w+): )?(\w+)(?: ([a-z-]+)\.([123]))?(?: (\d+)s)?")
 
@@ -55,7 +55,7 @@ class Setup:
     relays: int = 0
     ssds: int = 0
     protocol: str = "host_shm"
-    batch_limit: int = 0  # 0 leaves MemCache's default
+    batch_limit: int = 0  # 0 leaves the choice to kvtierd
 
     @property
     def allocated_mib(self) -> int:
@@ -204,7 +204,7 @@ def _draw_memcache_options(rng: random.Random, setup: Setup) -> Setup:
         return setup if is_large else dataclasses.replace(setup, provider_mib=SMALL_WITH_SSD_MIB)
     # Thresholds in whole percent are too coarse for a small provider.
     protocol = rng.choice(PROTOCOLS_OF_PROVIDERS[setup.providers]) if is_large else "host_shm"
-    return dataclasses.replace(setup, protocol=protocol, batch_limit=rng.choice((0, HIGH_BATCH_LIMIT)))
+    return dataclasses.replace(setup, protocol=protocol, batch_limit=rng.choice((0, LOW_BATCH_LIMIT)))
 
 
 def _draw_episode(rng: random.Random, setup: Setup, window: str, possible_windows: list[str]) -> Episode:

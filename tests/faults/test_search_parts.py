@@ -8,7 +8,7 @@ import pytest
 from tests.check.stages import FAULT_SEEDS
 from tests.faults import invariants, report
 from tests.faults.invariants import DRAM_CAPACITY, Invariants, Violation
-from tests.faults.schedule import HIGH_BATCH_LIMIT, TARGETS_OF_ACTION, WINDOWS, Schedule, Step, draw
+from tests.faults.schedule import LOW_BATCH_LIMIT, TARGETS_OF_ACTION, WINDOWS, Schedule, Step, draw
 from tests.faults.search import Outcome
 from tests.faults.traffic import ABILITIES, LATEST_COPY_SECONDS
 
@@ -45,7 +45,7 @@ def test_every_protocol_is_drawn_with_each_batch_limit_and_with_the_dead_links_t
     assert {(setup.protocol, setup.batch_limit) for setup in setups} == {
         (protocol, limit)
         for protocol in ("host_shm", "device_sdma", "device_rdma")
-        for limit in (0, HIGH_BATCH_LIMIT)
+        for limit in (0, LOW_BATCH_LIMIT)
     }
     unplugged = {
         (schedule.setup.protocol, step.target)

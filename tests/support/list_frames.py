@@ -32,7 +32,9 @@ def _one(kind, value):
 
 def register(sequence, entries=(), rank=0, *, ssds=False, segment=(0, 1 << 30)):
     address, size_bytes = segment
-    head = struct.pack("<I", rank) + _string(b"") + _one("H", DRAM) + _one("Q", address) + _one("Q", size_bytes)
+    head = (
+        struct.pack("<I", rank) + _string(b"") + _one("H", DRAM) + _one("Q", address) + _one("Q", size_bytes)
+    )
     listed = [_string(key_of(each)) + each[:BLOB_BYTES] for each in entries]
     return _frame(Opcode.REGISTER, sequence, head, struct.pack("<Q", len(listed)), *listed, bytes([ssds]))
 

@@ -129,7 +129,9 @@ class SimulatedProvider(asyncio.Protocol):
         operation = next(self._operations)
         unplaced = [bytes(BLOB_BYTES) + crowd.new_key() for _ in range(key_count)]
         options = struct.pack("<QIHQII", BLOCK_BYTES, 1, _ANY_MEDIUM, 1, self.rank, _PLACED_AT_RANDOM)
-        request = frames.allocate_batch(operation, unplaced, options=options, flags=_PLACED_AT_RANDOM, sequence=next(self._sequences))
+        request = frames.allocate_batch(
+            operation, unplaced, options=options, flags=_PLACED_AT_RANDOM, sequence=next(self._sequences)
+        )
         began = time.monotonic()
         answer = await self._call(request)
         crowd.grant_seconds.append(time.monotonic() - began)
@@ -157,7 +159,9 @@ class Crowd:
         """Whether a list that a later gate would take names this entry's memory."""
         _, address, rank, _ = PLACE.unpack_from(entry)
         owner = self.providers.get(rank)
-        return owner is not None and owner.list_status is ListStatus.GATED and bool(owner.keys_at.get(address))
+        return (
+            owner is not None and owner.list_status is ListStatus.GATED and bool(owner.keys_at.get(address))
+        )
 
     async def join(self, address, cluster, node_of_rank, epoch=0):
         """Connects and registers all providers at the master's endpoint."""

@@ -12,7 +12,16 @@ from collections.abc import Iterable, Sequence
 
 from kvtierd.endpoint.gate.ranges import RangeTable, is_vacant
 from kvtierd.memcache.framing import BLOB_BYTES
-from kvtierd.memcache.key_lists import PLACE, REMOVE, SIZE_FIELD_BYTES, SSD, Entry, is_same_block, key_of, writer_rank
+from kvtierd.memcache.key_lists import (
+    PLACE,
+    REMOVE,
+    SIZE_FIELD_BYTES,
+    SSD,
+    Entry,
+    is_same_block,
+    key_of,
+    writer_rank,
+)
 
 MAX_REMOVALS = 1024  # in one request; MemCache's own limit
 MAX_OVERTAKEN_WRITES = 4096
@@ -202,7 +211,9 @@ class ClaimLedger:
             # A change can be so late that its memory has been granted again, even to the same key.
             is_current = is_same_block(occupants.get(address, b""), entry) and address not in self._writing
             if not is_current:
-                stale.append(position)  # if it is listed, it is a debt; and the provider warns of a second removal
+                stale.append(
+                    position
+                )  # if it is listed, it is a debt; and the provider warns of a second removal
             elif operation == REMOVE:
                 self._removing.add(address)
             else:

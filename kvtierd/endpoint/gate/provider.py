@@ -176,7 +176,9 @@ class Provider:
             self._change = _PendingChange(sequence, len(changes), now, server_waits=False, left_out=())
             self._outbox.queue_for_client(self.link, key_lists.replicate_request(sequence, changes))
 
-    def _send_change(self, sequence: int, request: bytes, changes: list[tuple[int, Entry]], now: float) -> bool:
+    def _send_change(
+        self, sequence: int, request: bytes, changes: list[tuple[int, Entry]], now: float
+    ) -> bool:
         """Sends the provider the MetaService's request, without its stale changes, and returns true.
 
         If no change is left, answers the MetaService directly and returns false.
@@ -185,7 +187,9 @@ class Provider:
         for position in reversed(self.ledger.begin_changes(changes)):
             operation, _ = changes.pop(position)
             # The success of an addition would tell the MetaService that the block is on the provider's SSD.
-            left_out.append((position, framing.RESULT_OK if operation == REMOVE else framing.RESULT_NOT_FOUND))
+            left_out.append(
+                (position, framing.RESULT_OK if operation == REMOVE else framing.RESULT_NOT_FOUND)
+            )
         change = _PendingChange(sequence, len(changes), now, True, left_out)
         if not changes:
             self._outbox.queue_for_server(self.link, change.build_answer(()))

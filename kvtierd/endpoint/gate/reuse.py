@@ -263,7 +263,9 @@ class ReuseGate:
             if provider is not None:
                 self._begin_replay(provider, now)
         else:
-            self._turn_off(f"MemCache has sent the unknown opcode {frame.opcode}, which may grant memory", now)
+            self._turn_off(
+                f"MemCache has sent the unknown opcode {frame.opcode}, which may grant memory", now
+            )
             self._hold_unparsed_grant(PendingGrant(link, frame, None), now)
 
     def _handle_replicate(self, link: Hashable, sequence: int, request: bytes, now: float) -> None:
@@ -473,7 +475,8 @@ class ReuseGate:
         self._may_hold_unparsed = [
             provider
             for provider in self._may_hold_unparsed
-            if (provider.ledger.debts or provider.ledger.adding) and self._providers.get(provider.rank) is provider
+            if (provider.ledger.debts or provider.ledger.adding)
+            and self._providers.get(provider.rank) is provider
         ]
         may_be_paused = self.lost_leases.may_be_in_use
         self._grants.hold(grant, self._providers.values() if may_be_paused else self._may_hold_unparsed, now)
@@ -513,4 +516,6 @@ class ReuseGate:
         for entry in memory.entries:
             _, _, rank, _ = PLACE.unpack_from(entry)
             if provider := self._providers.get(rank):
-                provider.ledger.end_open_write(key_lists.key_of(entry), memory.operation, is_complete=is_complete)
+                provider.ledger.end_open_write(
+                    key_lists.key_of(entry), memory.operation, is_complete=is_complete
+                )

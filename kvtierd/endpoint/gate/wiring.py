@@ -93,7 +93,13 @@ class LocalGate:
         """Refreshes ``signals`` and, if they have changed, calls ``on_change`` with the former signals."""
         core = self.core
         has_lost_leases = core.lost_leases.may_be_in_use
-        signals = (core.doubt_reason, core.off_reason, core.broken_replays, has_lost_leases, core.pauses_saves)
+        signals = (
+            core.doubt_reason,
+            core.off_reason,
+            core.broken_replays,
+            has_lost_leases,
+            core.pauses_saves,
+        )
         if signals != self.signals:
             former = self.signals
             self.signals = GateSignals(*signals)

@@ -106,8 +106,16 @@ MUTANTS = {
     ),
     "a first save completes a second": (ReuseGate._end_writes, "if superseded_keys else", "if False else"),
     "a gate turns off and leaves the lists": (ReuseGate._turn_off, "provider.stop_guarding(now)", "pass"),
-    "a gate that has turned off holds no grant": (ReuseGate._hold_unparsed_grant, "provider.ledger.debts or ", ""),
-    "a gate steps aside and leaves the lists gated": (Provider.stop_guarding, "self.is_guarded = False", "return"),
+    "a gate that has turned off holds no grant": (
+        ReuseGate._hold_unparsed_grant,
+        "provider.ledger.debts or ",
+        "",
+    ),
+    "a gate steps aside and leaves the lists gated": (
+        Provider.stop_guarding,
+        "self.is_guarded = False",
+        "return",
+    ),
     "a gate steps aside and forgets its claims": (Provider.stop_guarding, "self.ledger.vacate_all()", "pass"),
     "a gate steps aside under a block on its way to an SSD": (
         grants._must_wait,

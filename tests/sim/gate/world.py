@@ -105,7 +105,9 @@ class World:
         self.histories = {}
         self.saved_histories = {}
         self.after_saving = []
-        self.guarded_changes = set()  # any other is protected by the MetaService's lease, which is not modelled
+        self.guarded_changes = (
+            set()
+        )  # any other is protected by the MetaService's lease, which is not modelled
         self.link = None
         # The client.
         self.client_link = next(self.numbers)
@@ -513,7 +515,7 @@ class World:
             self._keep_evicted_saves_from_ending()
 
     def _keep_evicted_saves_from_ending(self):
-        """Without the gate, MemCache needs this of a save whose key was evicted and is being saved anew; see ``allocate``."""
+        """Without the gate, MemCache needs this of a save whose key is being saved anew; see ``allocate``."""
         for save in self.saves:
             save.reports_its_end &= self.allocated.get(key_of(save.entry), save.entry) == save.entry
 

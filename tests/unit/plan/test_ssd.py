@@ -5,6 +5,7 @@ from pydantic import ValidationError
 
 from kvtierd.plan.adjustments import AddedHolder, Adjustments
 from kvtierd.plan.inventory import Disk
+from kvtierd.plan.memcache.batch_limit import BATCH_LIMIT_KEY
 from tests.support.plan_lab import GIB, configured, engine, host, plan
 
 A, B, C = (f"/dev/disk/by-path/pci-0:{letter}" for letter in "abc")
@@ -120,3 +121,18 @@ def test_keys_in_local_conf_still_reach_every_rank():
 def test_invalid_settings(pool):
     with pytest.raises(ValidationError):
         configured(pool={"dram": GIB, **pool})
+
+
+@pytest.mark.parametrize(
+    ("options", "limit"),
+    [
+        ({"ssd": ()}, "1024"),
+        ({}, None),
+        ({"adjusted": {"ssd_off": {A: "gone"}}}, None),
+        ({"ssd": (), "reuse_gate": False}, None),
+        ({"ssd": (), "meta": {"version": "1.2.1"}}, None),
+        ({"ssd": (), "meta": {"conf": {BATCH_LIMIT_KEY: "64"}}}, "64"),
+    ],
+)
+def test_the_batch_limit_is_raised_only_with_the_gate_and_without_disks(options, limit):
+    assert values(planned(**options), BATCH_LIMIT_KEY).get("mmc-meta.conf") == limit

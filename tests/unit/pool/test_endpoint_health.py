@@ -9,7 +9,7 @@ from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.pool import endpoint_events
 from kvtierd.pool.controller import PoolController
 from kvtierd.pool.drain import PoolDrains
-from kvtierd.pool.endpoint_health import LONG_DRAIN_SECONDS, SAVES_PAUSED_NOTE
+from kvtierd.pool.endpoint_health import BATCH_LIMIT_NOTE, LONG_DRAIN_SECONDS, SAVES_PAUSED_NOTE
 from kvtierd.pool.state_machine import PoolView
 from tests.support.mentions import InOrder
 from tests.support.mocks import mock_of
@@ -59,6 +59,32 @@ async def test_a_gate_that_has_turned_itself_off_is_a_problem_and_makes_a_crash_
     assert problems == [InOrder("opcode 99", "restart endpoint", "reuse_gate = false")]
     assert event_kinds(lab.node) == [problem.code for problem in lab.pool.problems([])] == ["tier.gate-off"]
     assert lab.pool.why_crash_purges() == InOrder("opcode 99")
+
+
+async def test_a_busy_gate_is_a_note_that_names_the_master_and_blames_no_provider(lab):
+    master = f"the master {lab.node.membership.name}"
+    assert await lab.sample(gate={"on": True, "load": 0.49}) == ([], [])
+    assert await lab.sample(gate={"on": True, "load": 0.5}) == ([], [InOrder(master, "half busy")])
+    _, notes = await lab.sample(gate={"on": True, "load": 0.95, "outdated_lists": 97})
+    assert notes == [
+        InOrder(master, "full", "turns itself off"),
+        InOrder("97 providers", "that thread is behind"),
+    ]
+    _, notes = await lab.sample(gate={"on": True, "load": 0.1, "outdated_lists": 1})
+    assert notes == [InOrder("1 provider", "too slow")]
+
+
+async def test_a_gate_that_has_stepped_aside_says_how_it_comes_back(lab):
+    problems, notes = await lab.sample(gate={"off_reason": "full", "was_overloaded": True, "load": 0.6})
+    master = f"the master {lab.node.membership.name}"
+    assert (problems, notes) == ([InOrder("empties the pool", master, "restart endpoint", "only that")], [])
+    assert lab.pool.why_crash_purges() == InOrder("turned itself off")
+
+
+async def test_a_master_without_disks_says_that_its_batches_are_too_large_for_other_nodes(lab):
+    lab.node.plan = lab.node.plan.model_copy(update={"memcache_version": "1.3.0"})
+    assert await lab.sample(gate={"on": True}) == ([], [])
+    assert await lab.sample(gate={"on": True, "has_seen_ssds": True}) == ([], [BATCH_LIMIT_NOTE])
 
 
 async def test_peers_hear_of_a_doubt_so_that_the_next_master_purges(lab):

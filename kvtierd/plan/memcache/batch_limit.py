@@ -1,0 +1,20 @@
+"""Chooses how many changes of a provider's list the MetaService sends at once.
+
+With MemCache's own 8, the lists of a large pool fall behind. But a provider with SSDs writes all added blocks of a request
+before it answers, and only the reuse gate keeps their memory from the next writer if that outlasts the MetaService's lease.
+"""
+
+from __future__ import annotations
+
+from kvtierd.plan.memcache.crash_purge import why_no_gate
+from kvtierd.settings import Settings
+
+BATCH_LIMIT_KEY = "ock.mmc.storage.async_flush.batch_limit"
+BATCH_LIMIT = 1024  # MemCache's maximum
+
+
+def raises_batch_limit(settings: Settings, memcache_version: str) -> bool:
+    """Returns whether kvtierd writes ``BATCH_LIMIT``: with the gate, without SSDs, and unless the operator has chosen."""
+    has_ssds = bool(settings.pool.ssd) or "ubsio.disk.path" in settings.meta.local_conf
+    has_gate = why_no_gate(settings, memcache_version) is None
+    return has_gate and not has_ssds and BATCH_LIMIT_KEY not in settings.meta.conf
