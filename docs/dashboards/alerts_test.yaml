@@ -196,7 +196,7 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'warning' }
             exp_annotations:
               summary: 'the reuse gate on a:9476 has turned itself off; a crash would empty the pool'
-              description: "The gate met a message that it cannot read. The pool works, but a crash of the MetaService purges it. `kvtierctl status` has the reason, and `kvtierctl restart endpoint` turns the gate on. If that does not last, set `[pool] reuse_gate = false` and report it with `kvtierctl support-bundle`."
+              description: "Saves kept the gate's thread full, or it met a message that it cannot read. The pool works, but a crash of the MetaService purges it. `kvtierctl status` has the reason and the remedy. Only `kvtierctl restart endpoint` turns the gate on again."
               runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdgateoff
   - name: 'KvtierdSavesRefused'
     interval: 15s

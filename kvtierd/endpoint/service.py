@@ -88,7 +88,6 @@ class EndpointService:
         self._epoch_lock = asyncio.Lock()
         self._stopping = asyncio.Event()
         self._wake_ticker = asyncio.Event()  # a deadline of milliseconds has begun
-        self._ticked_at = time.monotonic()
         self.started_unix_seconds = time.time()
         self.refused = 0
         self.overdue_drains = 0
@@ -618,8 +617,7 @@ class EndpointService:
         self.review_lost_leases(now)
         if self.state.gate.lost_leases.may_be_in_use:
             pause = min(pause, POLL_SECONDS)
-        self.gate.tick(now, late_seconds=max(0.0, now - self._ticked_at - IDLE_TICK_SECONDS))
-        self._ticked_at = now
+        self.gate.tick(now)
         expired = self.state.expire(now)
         if expired:
             self.changed.notify()

@@ -144,7 +144,7 @@ def full(*, notes=("the settings have changed",), gateway=None, **more):
         ),
         "actions": {("pool-small", "done"): 2, ("zero-hits", "said"): 1},
         "emulated": False,
-        "endpoint": EndpointStatus(gate={"on": True}, ended_writes=900, failed_writes=16),
+        "endpoint": EndpointStatus(gate={"on": True, "load": 0.2}, ended_writes=900, failed_writes=16),
     }  # fmt: skip
     models = [
         pb.ModelTraffic(

@@ -151,10 +151,10 @@ class GrantQueue:
         for grant, _ in self._waiting.pop(provider, ()):
             self._end_wait(grant)
 
-    def tick(self, now: float, late_seconds: float) -> None:
+    def tick(self, now: float, behind_seconds: float) -> None:
         """Marks the lists of slow providers as outdated, and refuses the saves that still wait after that.
 
-        ``late_seconds``: by how much the gate's thread was late for this call.
+        ``behind_seconds``: for how long the gate's thread has been full since the last call.
         """
         range_count = sum([provider.ledger.range_count for provider in self._providers.values()])
         self._room = self._max_ranges - range_count
@@ -162,7 +162,7 @@ class GrantQueue:
             oldest, _ = waiting[0]
             if provider.outdated_since is not None:
                 # The confirmation may lie unread in a socket. A thread that is behind must not blame the provider.
-                provider.outdated_since = min(now, provider.outdated_since + late_seconds)
+                provider.outdated_since = min(now, provider.outdated_since + behind_seconds)
                 if now >= provider.outdated_since + RECORD_WAIT_SECONDS:
                     self._refuse_saves(provider)
             elif (

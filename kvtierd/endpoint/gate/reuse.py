@@ -153,14 +153,14 @@ class ReuseGate:
             provider.is_paused = False
             self._grants.release_ready(provider)
 
-    def tick(self, now: float, late_seconds: float = 0.0) -> None:
+    def tick(self, now: float, behind_seconds: float = 0.0) -> None:
         """Times out overdue changes and grants, and repeats removals that have failed.
 
-        ``late_seconds``: by how much the gate's thread was late for this call.
+        ``behind_seconds``: for how long the gate's thread has been full since the last call.
         """
         for provider in self._providers.values():
             provider.send_next_change(now)
-        self._grants.tick(now, late_seconds)
+        self._grants.tick(now, behind_seconds)
 
     def as_dict(self) -> dict[str, Any]:
         """Returns the "gate" object of the endpoint's status."""

@@ -76,10 +76,10 @@ class LocalGate:
         self.core.on_link_closed(link, time.monotonic())
         self._flush_soon()
 
-    def tick(self, now: float, late_seconds: float) -> None:
+    def tick(self, now: float) -> None:
         """Runs the gate's timeouts, turns an overloaded gate off, and schedules the delivery of the frames that result."""
-        self.core.tick(now, late_seconds)
-        self.load.sample(now, time.thread_time(), self.core.counters.replayed_keys)
+        self.load.tick(now, time.thread_time(), self.core.counters.replayed_keys)
+        self.core.tick(now, self.load.behind_seconds)
         if self.load.stays_overloaded and self.core.is_guarding:
             self.core.step_aside(now)
         self._flush_soon()

@@ -292,11 +292,11 @@ def test_a_vacant_range_counts_toward_the_bound_but_takes_a_block_that_fits_it()
     assert driver.grants() == [True, True]
 
 
-@pytest.mark.parametrize(("late_seconds", "grants"), [(0.0, [False]), (RECORD_WAIT_SECONDS, [])])
-def test_a_gate_that_is_behind_refuses_no_save_for_its_own_delay(driver, late_seconds, grants):
+@pytest.mark.parametrize(("behind_seconds", "grants"), [(0.0, [False]), (RECORD_WAIT_SECONDS, [])])
+def test_a_gate_that_is_behind_refuses_no_save_for_its_own_delay(driver, behind_seconds, grants):
     driver.allocate(1, NEW)
     driver.wait(REMOVAL_WAIT_SECONDS)
-    driver.gate.tick(driver.now + RECORD_WAIT_SECONDS + 0.1, late_seconds)
+    driver.gate.tick(driver.now + RECORD_WAIT_SECONDS + 0.1, behind_seconds)
     assert driver.grants() == grants
 
 

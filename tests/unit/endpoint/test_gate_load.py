@@ -11,7 +11,7 @@ class Thread:
         self.now = self.cpu_seconds = 0.0
         self.replayed_keys = 0
         self.was_overloaded = False
-        self.meter.sample(self.now, self.cpu_seconds, self.replayed_keys)
+        self.meter.tick(self.now, self.cpu_seconds, self.replayed_keys)
 
     def run(self, seconds, *, cpu, gate, tick_seconds=0.125, replays=False):
         for _ in range(round(seconds / tick_seconds)):
@@ -19,7 +19,7 @@ class Thread:
             self.cpu_seconds += cpu * tick_seconds
             self.meter.gate_seconds += gate * tick_seconds
             self.replayed_keys += replays
-            self.meter.sample(self.now, self.cpu_seconds, self.replayed_keys)
+            self.meter.tick(self.now, self.cpu_seconds, self.replayed_keys)
             self.was_overloaded |= self.meter.stays_overloaded
 
 
@@ -54,3 +54,10 @@ def test_a_short_dip_does_not_hide_an_overload():
         thread.run(6, cpu=1.0, gate=0.9)
         thread.run(1, cpu=0.5, gate=0.4)
     assert thread.was_overloaded
+
+
+@pytest.mark.parametrize(("cpu", "behind_seconds"), [(0.95, 0.125), (0.8, 0.0)])
+def test_the_thread_is_behind_from_the_first_tick_at_which_it_is_full(cpu, behind_seconds):
+    thread = Thread()
+    thread.run(0.125, cpu=cpu, gate=0.7)
+    assert thread.meter.behind_seconds == behind_seconds

@@ -4,6 +4,7 @@ import pytest
 
 from kvtierd.mmc_conf.versions import KNOWN_VERSIONS
 from kvtierd.plan.changes.compare import compare_plans
+from kvtierd.plan.memcache.batch_limit import BATCH_LIMIT_KEY
 from kvtierd.plan.model import Ceilings, HugepagePlan
 from tests.support.plan_lab import GIB, MIB, configured, engine, host, plan
 
@@ -68,7 +69,12 @@ def test_1_3_1_is_planned_as_1_3_0():
     assert (later.refusals, later.memcache_version) == ((), "1.3.1")
     tested = planned("1.3.0")
     assert later.pool == tested.pool
-    assert [file.content for file in later.files if file not in tested.files] == ["1.3.1\n"]
+    lines, tested_lines = (
+        {line for f in made.files for line in f.content.splitlines()} for made in (later, tested)
+    )
+    assert lines ^ tested_lines == {"1.3.1", "1.3.0", f"{BATCH_LIMIT_KEY} = 1024"}, (
+        "only the gate makes a difference"
+    )
 
 
 @pytest.mark.parametrize(
