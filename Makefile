@@ -24,7 +24,7 @@ SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo setup-packages setup-engines setup-ansible check check-release search test test-fast test-slow test-sim test-e2e test-cluster test-faults test-gateway test-ssd test-memcache-versions test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages packages-for-tests release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-gateway bench-gain bench-load bench-engines bench-guard bench-ranks bench-hangs bench-verdict lock lock-python clean
+.PHONY: help setup demo setup-packages setup-engines setup-ansible check check-release search test test-fast test-slow test-sim test-e2e test-cluster test-faults test-gateway test-ssd test-memcache-versions admit-memcache test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages packages-for-tests release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-gateway bench-gain bench-load bench-engines bench-guard bench-ranks bench-hangs bench-verdict lock lock-python clean
 .DEFAULT_GOAL := help
 
 ##@ Everyday
@@ -150,6 +150,9 @@ test-conf: setup  ## conf check against the real MemCache; SEED=S generates othe
 test-memcache-versions: setup  ## the daemon on the real MemCache 1.0 to 1.3, as a table; installs them into a cache; RECORD=1 renews the answers that make test replays (a quarter of an hour)
 	$(BIN)/python tests/versions/wheels.py
 	RECORD=$(RECORD) $(BIN)/pytest -rs tests/versions $(PYTEST_ARGS)
+
+admit-memcache: setup  ## whether the reuse gate can rely on another MemCache; MEMCACHE="its and MemFabric's wheels or requirements", or their site-packages (root, under an hour)
+	@$(BIN)/python -m tests.versions.admit $(MEMCACHE)
 
 test-ssd: setup  ## the SSD tier of the real MemCache on loop devices: hit rates, faults and purges as a table (root, 12 GB of memory, minutes)
 	$(BIN)/pytest -rs tests/ssd $(PYTEST_ARGS)

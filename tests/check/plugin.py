@@ -8,12 +8,15 @@ import pytest
 
 from tests.check.outcomes import Outcome, append_outcome
 from tests.check.searches import SEARCH_NAMES
-from tests.check.stages import STAGES, find_stage
+from tests.check.stages import ADMISSION_STAGES, STAGES, find_stage
 from tests.check.suites import SUITE_MARKERS, find_suite
+
+# search_plugin.py chooses a search's tests, and the commands those of an admission.
+_UNFILTERED_STAGES = (*SEARCH_NAMES, *(stage.name for stage in ADMISSION_STAGES))
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    names = [*(stage.name for stage in STAGES), *SEARCH_NAMES]
+    names = [*(stage.name for stage in STAGES), *_UNFILTERED_STAGES]
     parser.addoption("--stage", choices=names, help="run only the tests of this stage of make check")
     parser.addoption("--outcomes", type=Path, help="append each test's outcome to this file")
 
@@ -36,7 +39,7 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     # Real nodes mostly wait, so they start first and the unit tests use the processors meanwhile.
     items.sort(key=lambda item: item.get_closest_marker("main_path") is None)
-    if config.option.stage in {None, *SEARCH_NAMES}:  # search_plugin.py chooses a search's tests
+    if config.option.stage in {None, *_UNFILTERED_STAGES}:
         return
     selected: list[pytest.Item] = []
     others: list[pytest.Item] = []

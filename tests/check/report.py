@@ -39,10 +39,10 @@ class StageResult:
         return failures
 
 
-def render_report(results: Sequence[StageResult], again: str = "make check STAGES=") -> str:
+def render_report(results: Sequence[StageResult], again: str | None = "make check STAGES=") -> str:
     """Returns the reasons of the failed stages, the table, and the tests that need another processor.
 
-    ``again`` is the command that runs stages again, up to their names.
+    ``again`` is the command that runs stages again, up to their names; ``None`` if there is none.
     """
     failed = [result for result in results if result.list_failures()]
     lines = [line for result in failed for line in _explain_failure(result)]
@@ -52,7 +52,7 @@ def render_report(results: Sequence[StageResult], again: str = "make check STAGE
     left_out = [each for result in results for each in result.outcomes if each.needs_other_processor]
     if left_out:
         lines += ["", "Not run:", *(f"  {each.test}: {each.skip_reason}" for each in left_out)]
-    if failed:
+    if failed and again:
         names = " ".join(result.stage.name for result in failed)
         lines += ["", f'To run these stages again: {again}"{names}"']
     return "\n".join(lines)

@@ -261,6 +261,40 @@ STAGES = (
     ),
 )
 
+# What ``make admit-memcache`` runs. These take the tests that their commands name, whatever stage those belong to.
+_ADMIT = "pytest -m 'not search'"
+ADMISSION_STAGES = (
+    Stage(
+        "admit-frames",
+        Level.RELEASE,
+        1,
+        (f"{_ADMIT} tests/e2e/test_warm_pool_real.py -k outlive_crashes",),
+        ("e2e",),
+    ),
+    Stage(
+        "admit-races",
+        Level.RELEASE,
+        8,
+        (
+            f"{_ADMIT} -n 3 tests/e2e/test_gate_real.py tests/e2e/test_warm_pool_real.py -k 'not outlive_crashes'",
+            f"{_ADMIT} tests/cluster/test_gate_overload_real.py tests/cluster/test_warm_cluster_real.py",
+        ),
+        ("e2e", "cluster"),
+        NAMESPACES,
+    ),
+    Stage(
+        "admit-ssds", Level.RELEASE, 8, (f"{_ADMIT} -n 3 --dist loadscope tests/ssd",), ("ssd",), NAMESPACES
+    ),
+    Stage(
+        "admit-faults",
+        Level.RELEASE,
+        14,
+        (f"{_ADMIT} tests/faults", f"python -m tests.faults --seed {FAULT_SEEDS}"),
+        ("faults",),
+        NAMESPACES,
+    ),
+)
+
 
 def find_stage(suite: str | None, *, marked_release: bool) -> Stage | None:
     """Returns the one stage that runs a test of this suite."""

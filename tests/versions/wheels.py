@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 
 # memcache-hybrid -> memfabric-hybrid
@@ -27,14 +28,17 @@ def directory_of(version: str) -> Path:
     return CACHE / f"{version}-{RELEASES[version]}-{sys.implementation.cache_tag}"
 
 
+def pip_install(wheels: Sequence[str], target: Path) -> None:
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps"]
+    subprocess.run([*pip, "--only-binary", ":all:", "--target", target, *wheels], check=True, timeout=600)
+
+
 def install(version: str) -> None:
     """A directory appears whole or not at all, so an interrupted download is made again."""
     CACHE.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=CACHE) as partial:
         target = Path(partial) / "packages"
-        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps"]
-        wheels = [f"memcache-hybrid=={version}", f"memfabric-hybrid=={RELEASES[version]}"]
-        subprocess.run([*pip, "--only-binary", ":all:", "--target", target, *wheels], check=True, timeout=600)
+        pip_install([f"memcache-hybrid=={version}", f"memfabric-hybrid=={RELEASES[version]}"], target)
         target.rename(directory_of(version))
 
 
