@@ -14,6 +14,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
+from typing import NoReturn
 
 from kvtierd.mmc_conf.versions import GATED_VERSIONS
 from tests.check.report import StageResult, render_report
@@ -87,7 +88,7 @@ def render_verdict(version: str, results: Sequence[StageResult]) -> str:
     )
 
 
-def main() -> int:
+def main() -> NoReturn:
     parser = argparse.ArgumentParser(prog="python -m tests.versions.admit", description=__doc__)
     parser.add_argument("sources", nargs="+", metavar="SOURCE", help=copy_candidate.__doc__)
     parser.add_argument(
@@ -98,7 +99,7 @@ def main() -> int:
         interrupt_on_signals()
         results = run_until_failure()
         print(f"\n{render_verdict(options.sources[0], results)}")
-        return 1 if any(result.list_failures() for result in results) else 0
+        sys.exit(1 if any(result.list_failures() for result in results) else 0)
     needed = tuple(each for stage in ADMISSION_STAGES for each in stage.requirements)
     if unmet := explain_unmet(tuple(dict.fromkeys(needed))):
         parser.error("; ".join(unmet))
@@ -114,4 +115,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()
