@@ -1,5 +1,6 @@
 """The reuse gate costs a healthy pool nothing, and catches a save that ends too late."""
 
+import asyncio
 import contextlib
 import os
 import signal
@@ -7,10 +8,13 @@ import time
 
 import pytest
 
+from kvtierd.endpoint.gate.list_status import ListStatus
 from kvtierd.endpoint.gate.lost_leases import LEASE_SECONDS
+from kvtierd.memcache.key_lists import PLACE, REMOVE
 from tests.support import full_pool
 from tests.support.demo_node import endpoint_status, kvtierctl, units
 from tests.support.full_pool import LARGE_BYTES, client_of, clients_of, event_kinds, listed_keys, pool_node
+from tests.support.simulated_providers import Crowd, SimulatedProvider
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real]
@@ -139,3 +143,54 @@ def test_a_save_that_outlasts_a_crash_and_its_lease_leaves_no_wrong_block(reuse_
         wait_until(lambda: event_kinds(node).count("tier.purged") > purges)
         full_pool.wait_until_usable(other)
         assert other.read_blocks(keys=listed_keys(node))["wrong"] == 0
+
+
+class UnansweringProvider(SimulatedProvider):
+    """Takes its first change of the list, and answers only when told to, as one whose SSD is slow."""
+
+    first_change = None
+
+    def change_list(self, sequence, changes):
+        additions = [entry for operation, entry in changes if operation != REMOVE]
+        if additions and self.first_change is None:
+            self.first_change = (sequence, changes)
+            self.being_added = {PLACE.unpack_from(entry)[1] for entry in additions}
+        else:
+            super().change_list(sequence, changes)
+
+    def answer(self):
+        super().change_list(*self.first_change)
+
+
+@pytest.mark.cluster
+def test_the_metaservice_grants_no_memory_that_a_provider_may_be_writing_to_its_ssd(real_tier):
+    """That is all that protects a block on its way to an SSD, once the gate is off."""
+    real_tier.start_meta()
+    crowd = Crowd([0], blocks=100, provider=UnansweringProvider)
+    provider = crowd.providers[0]
+    provider.list_status = ListStatus.UNKNOWN
+
+    async def turn_the_pool_over():
+        """Returns the addresses that were granted."""
+        granted = set()
+        for _ in range(300):
+            granted.update(PLACE.unpack_from(entry)[1] for entry in await provider.save(2))
+        return granted
+
+    async def save_before_and_after_the_answer():
+        with contextlib.closing(crowd):
+            await provider.connect(("127.0.0.1", real_tier.meta_port), None)
+            await provider.register(ssds=True)
+            while provider.first_change is None:
+                await provider.save(1)
+                await asyncio.sleep(0.05)
+            before = await turn_the_pool_over()
+            provider.answer()
+            after = set()
+            while not after >= provider.being_added:
+                after |= await turn_the_pool_over()
+            return before
+
+    granted_before = asyncio.run(asyncio.wait_for(save_before_and_after_the_answer(), 60))
+    assert granted_before
+    assert granted_before.isdisjoint(provider.being_added)

@@ -124,7 +124,7 @@ class SimulatedProvider(asyncio.Protocol):
             assert answer[framing.FIELDS_AT :].startswith(bytes(4)), answer.hex()
 
     async def save(self, key_count):
-        """Saves so many new keys in one call."""
+        """Saves so many new keys in one call, and returns the entries that it was granted."""
         crowd = self.crowd
         operation = next(self._operations)
         unplaced = [bytes(BLOB_BYTES) + crowd.new_key() for _ in range(key_count)]
@@ -141,6 +141,7 @@ class SimulatedProvider(asyncio.Protocol):
         if granted:
             await self._call(frames.writes_ended(operation, granted, sequence=next(self._sequences)))
             crowd.counts["saved keys"] += len(granted)
+        return granted
 
 
 class Crowd:
