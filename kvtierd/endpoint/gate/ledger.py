@@ -211,9 +211,8 @@ class ClaimLedger:
             # A change can be so late that its memory has been granted again, even to the same key.
             is_current = is_same_block(occupants.get(address, b""), entry) and address not in self._writing
             if not is_current:
-                stale.append(
-                    position
-                )  # if it is listed, it is a debt; and the provider warns of a second removal
+                # If it is listed, it is a debt; and the provider warns of each second removal.
+                stale.append(position)
             elif operation == REMOVE:
                 self._removing.add(address)
             else:

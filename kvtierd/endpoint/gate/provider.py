@@ -187,9 +187,8 @@ class Provider:
         for position in reversed(self.ledger.begin_changes(changes)):
             operation, _ = changes.pop(position)
             # The success of an addition would tell the MetaService that the block is on the provider's SSD.
-            left_out.append(
-                (position, framing.RESULT_OK if operation == REMOVE else framing.RESULT_NOT_FOUND)
-            )
+            result = framing.RESULT_OK if operation == REMOVE else framing.RESULT_NOT_FOUND
+            left_out.append((position, result))
         change = _PendingChange(sequence, len(changes), now, True, left_out)
         if not changes:
             self._outbox.queue_for_server(self.link, change.build_answer(()))
