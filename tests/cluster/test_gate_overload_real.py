@@ -72,8 +72,8 @@ async def overload(lab, switch):
     crowd = Crowd(RANKS, blocks=300)
     notes = set()
 
-    async def gate():
-        return (await asyncio.to_thread(endpoint_status, master))["gate"]
+    async def has_turned_off():
+        return "tier.gate-off" in await asyncio.to_thread(full_pool.event_kinds, master)
 
     def save(seconds):
         return crowd.save(seconds, keys_per_second=9000, keys_a_call=128, writers=WRITERS)
@@ -88,13 +88,13 @@ async def overload(lab, switch):
         await save(3)
         switch.unlink()
         await asyncio.sleep(15)
-        assert (await gate())["on"], "a burst has turned it off"
+        assert not await has_turned_off(), "a burst has turned it off"
 
         switch.touch()
         saving = asyncio.create_task(save(300))
         deadline = time.monotonic() + 120
-        while (await gate())["on"]:
-            assert time.monotonic() < deadline, await gate()
+        while not await has_turned_off():
+            assert time.monotonic() < deadline, notes
             notes.update((await asyncio.to_thread(status_of, master))["notes"])
             await asyncio.sleep(1)
         saved_before = crowd.counts["saved keys"]
