@@ -32,7 +32,16 @@ from kvtierd.rollout.revision import (
     planned_revision,
 )
 from kvtierd.rollout.revision_reader import with_contents
-from kvtierd.rollout.turn import FAILED_STAGES, TURN_STAGES, Absence, ReplicaCount, Stage, tries_only_upgrade
+from kvtierd.rollout.turn import (
+    FAILED_STAGES,
+    TURN_STAGES,
+    Absence,
+    ReplicaCount,
+    Stage,
+    may_restart_beside,
+    tries_only_upgrade,
+)
+from kvtierd.units.reconcile.executor import MAX_CONCURRENT_STARTS
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView, placeholder_spec
 
@@ -72,6 +81,8 @@ class AttemptTracker:
         self.record = self._file.load(_parse_rollout_record, RolloutRecord())
         self.stopped_units: set[str] = set()
         self._started_units: set[str] = set()  # by this daemon
+        # By unit, the change of its last ready run. A new daemon knows none, and lets one engine go alone again.
+        self._ready_changes: dict[str, Change | None] = {}
         self._saved = self.record.snapshot()
         self._announced = (self.record.own_attempts, self.record.disproved)
         self._started_seconds = monotonic_seconds()
@@ -228,6 +239,7 @@ class AttemptTracker:
         silent = self._silent_peers()
         record = self.record.get_or_empty(unit)
         replica_attempts = []
+        other_model_attempts = []
         partner_attempts = []
         own_failures = []
         for attempt in self._all_attempts(silent):
@@ -240,10 +252,14 @@ class AttemptTracker:
                 continue
             if is_partner or (attempt.node, attempt.unit) == (node.name, unit):
                 own_failures += [attempt] if is_failure else []
-            elif not services.isdisjoint(attempt.services) or self._is_same_change_here(
-                attempt, unit, change
-            ):
+            elif not services.isdisjoint(attempt.services):
                 replica_attempts.append(attempt)
+            elif self._is_same_change_here(attempt, unit, change):
+                other_model_attempts.append(attempt)
+        if change is not None and other_model_attempts:
+            has_passed = self._has_passed_here(change)
+            if not may_restart_beside(other_model_attempts, MAX_CONCURRENT_STARTS, has_passed=has_passed):
+                replica_attempts += other_model_attempts
         brings_values = change is not None and bool(change.values)
         return RolloutInputs(
             node=node.name,
@@ -330,6 +346,25 @@ class AttemptTracker:
         views = (self._node.view(attempt.unit), self._node.view(unit))
         are_engines = all(view is not None and view.kind == "engine" for view in views)
         return are_engines and attempt.stage != Stage.TAKEN_BACK and halts.repeats_attempt(change, attempt)
+
+    def _has_passed_here(self, change: Change) -> bool:
+        """Returns whether an engine on this node has got exactly this change, serves with it, and has left the turn.
+
+        An engine that has always had these values says nothing about the step to them.
+        """
+        for unit, ready_change in self._ready_changes.items():
+            if ready_change is None or ready_change.values != change.values:
+                continue
+            view = self._node.view(unit)
+            # Only its head's readiness shows that a follower has loaded.
+            if view is None or view.kind != "engine" or self.is_follower(unit):
+                continue
+            # A ready engine keeps the turn while its clients or the proof of its hits may yet fail the change.
+            has_left_turn = self.record.get_or_empty(unit).attempt is None
+            # Changes that no setting explains all look alike, so the one of a stale engine may be an earlier one.
+            if view.serving and has_left_turn and not view.stale:
+                return True
+        return False
 
     def _services_of(self, unit: str) -> frozenset[str]:
         """Returns the union of the services of the unit's good and planned revisions."""
@@ -531,6 +566,7 @@ class AttemptTracker:
         """Makes the revision the unit's good one, and marks the failures that it disproves."""
         record = self.record.get_or_add(unit)
         change = record.change_to(revision)
+        self._ready_changes[unit] = change
         for failure in self.open_failures() if change else ():
             # This is for failures whose values are not known; ``_disprove_failures`` has the others.
             is_rival = change is not None and not change.services.isdisjoint(failure.services)

@@ -72,6 +72,21 @@ def healing_places(replica_attempts: Sequence[Attempt], others: ReplicaCount) ->
     return engines if others.clean >= half else half - others.loading
 
 
+def may_restart_beside(other_model_attempts: Sequence[Attempt], max_starts: int, *, has_passed: bool) -> bool:
+    """Returns whether an engine may get a change regardless of the attempts of its node's other models with it.
+
+    If not, those count as attempts of its replicas: it waits for them, and their failures halt it.
+
+    Args:
+        max_starts: The most engines that may restart with the change at once.
+        has_passed: An engine on the node serves with the change.
+    """
+    has_failed = any(attempt.stage in FAILED_STAGES for attempt in other_model_attempts)
+    # Those that only ask count too, or all that ask at once would see room.
+    has_room = len(other_model_attempts) < max_starts
+    return has_passed and has_room and not has_failed
+
+
 def may_ask(node: str, unit: str, replica_attempts: Sequence[Attempt], places: int) -> bool:
     """Returns whether a unit may go on asking for the turn.
 

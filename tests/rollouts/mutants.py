@@ -94,6 +94,17 @@ MUTANTS = (
            decision._why_not_allowed, "node.paused and", "False and"),
     Mutant("the try of an upgrade is no turn for a change", "upgrade_gives_no_turn_for_a_change",
            UnitRolloutRecord.tries_only_upgrade.fget, "tries_only_upgrade(self.attempt)", "False"),
+    # -- the models of one node
+    Mutant("models: none restarts beside the first with a change", "bad_change_reaches_one_model",
+           turn.may_restart_beside, "has_passed and ", "", "15"),
+    Mutant("models: the first engine's clients come first", "models_wait_for_the_clients_of_the_first",
+           AttemptTracker._has_passed_here, " and has_left_turn", ""),
+    Mutant("models: they restart side by side once one is ready", "models_restart_side_by_side",
+           turn.may_restart_beside, "return has_passed", "return False and has_passed"),
+    Mutant("models: only so many load at once", "models_restart_side_by_side",
+           turn.may_restart_beside, " and has_room", "", "15"),
+    Mutant("models: the failure of one halts the others", "failure_of_one_model_halts_the_others",
+           turn.may_restart_beside, " and not has_failed", ""),
     # -- starts of the pool's units, and of the parts of an engine
     Mutant("the start of a holder obeys a halt", "pool_starts_without_halted_change",
            RevisionSelector.choose_spec, 'shared_change) if shared_change else ""',

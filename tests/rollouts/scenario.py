@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from string import ascii_lowercase
 
 from tests.rollouts.judge.progress import members_of, missing_values, slots_of, unexplained_work
 from tests.rollouts.judge.service import watch_status
@@ -31,7 +32,7 @@ async def play(world, script):
     if not has_started:
         return
     await asyncio.sleep(NOTICE_SECONDS)
-    world.judge.least_serving = {model: world.judge.count_serving(model) for model in "mnw"}
+    world.judge.least_serving = {model: world.judge.count_serving(model) for model in ascii_lowercase}
     world.loop.start(watch_status(world, steps.operator))
     if has_revisions:
         await _play_revisions(world, steps, script)

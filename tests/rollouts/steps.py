@@ -309,6 +309,12 @@ class Steps:
             is_met = run.serves and values.items() <= run.values.items()
             self._expect(is_met, f"{run} does not serve with {' '.join(assignments) or 'any values'}")
 
+    def expect_loading(self, hosts, count):
+        """Expects that so many engines load on each of these hosts now."""
+        for host in self._hosts(hosts):
+            loading = [str(run) for run in host.backend.loading_runs if run.kind == "engine" and run.is_active]
+            self._expect(len(loading) == int(count), f"the engines that load are {sorted(loading)}")
+
     def expect_starts(self, hosts, slot, count):
         """Expects so many starts of the unit, with the first one."""
         for name in hosts:

@@ -28,7 +28,7 @@ from kvtierd.units.unit_state import (
     UnitState,
 )
 
-MAX_CONCURRENT_STARTS = 4
+MAX_CONCURRENT_STARTS = 4  # also the most engines of a node that restart with one change
 AroundStop = Callable[[UnitSpec], AbstractAsyncContextManager[None]]
 PrepareInPlace = Callable[[UnitSpec], Awaitable[Callable[[], None]]]
 FATAL_CODES = frozenset({"unit.exec", "engine.weights-changing"})  # a start is not tried again after these

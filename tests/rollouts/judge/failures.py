@@ -168,6 +168,10 @@ class Failures:
         """Whether the run has exited although its unit has served with the same values before."""
         return run.ended_by == "exit" and any(good.values == run.values for good in self._last_good_runs(run))
 
+    def has_served_on(self, host, values):
+        """Whether an engine of any model has served with these values on that host."""
+        return any(run.host is host and values.items() <= run.values.items() for run in self._served_runs)
+
     def has_served(self, service, values, since_seconds=0.0):
         return any(
             run.service == service

@@ -8,6 +8,7 @@ import math
 
 from tests.rollouts.judge.contact import DECISION_SECONDS, Contact
 from tests.rollouts.judge.failures import Failures
+from tests.rollouts.judge.models import Models
 from tests.rollouts.judge.revisions import Revisions
 from tests.rollouts.judge.service import CHECK_OUTAGE_SECONDS, check_outage
 from tests.rollouts.judge.turns import Turns
@@ -37,6 +38,7 @@ class Judge:
         self.contact = Contact(world)
         self.failures = Failures(world)
         self.turns = Turns(world, self.contact)
+        self.models = Models(world)
         self.revisions = Revisions(world)
         self.edited_seconds = collections.defaultdict(lambda: -1e9)
         self.linked_seconds = collections.defaultdict(lambda: -1e9)
@@ -186,6 +188,7 @@ class Judge:
         changed_keys = {key for key, _ in run.values.items() - run.previous.values.items()}
         if changed_keys and (failure := self.failures.known_halt(run, stop.at_seconds)):
             violate("6" if wish.is_advised else "2", f"{run} was stopped to get {failure}")
+        self.models.change_started(run, stop.at_seconds)
         if stop.was_asked_for or wish.asked_seconds is not None:
             return
         if not stop.was_repair:
