@@ -1,4 +1,7 @@
-"""An engine that misbehaves on request, as real ones cannot be made to. Each token is its port.
+"""An engine that misbehaves on request, as real ones cannot be made to. Each token is ``TOKEN``, or else its port.
+
+It listens after ``LOAD_SECONDS``, and once the directory ``LOADED_DIR`` has a file named as its port. With ``CRASH`` it exits
+in place of that.
 
 ``PUT /mode/NAME`` sets how streams go: ok; hold (after the first token, until the mode changes);
 cut; error (an error event under status 200); 503. kvtierd's token proof always succeeds.
@@ -11,14 +14,18 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import sys
+import time
+from pathlib import Path
 
 from aiohttp import web
 
 
 class Engine:
-    def __init__(self, port: int) -> None:
-        self.token = f"{port} "
+    def __init__(self, port: int, model: str) -> None:
+        self.model = model
+        self.token = os.environ.get("TOKEN", f"{port} ")
         self.mode = "ok"
         self.mode_changed = asyncio.Event()
         self.running = self.generated = self.computed = self.received = 0
@@ -33,7 +40,7 @@ class Engine:
         return web.json_response({"status": "ok", "running": self.running})
 
     async def models(self, _: web.Request) -> web.Response:
-        return web.json_response({"object": "list", "data": [{"id": "refengine", "owned_by": "vllm"}]})
+        return web.json_response({"object": "list", "data": [{"id": self.model, "owned_by": "vllm"}]})
 
     async def metrics(self, _: web.Request) -> web.Response:
         values = {
@@ -94,8 +101,18 @@ class Engine:
         return response
 
 
-def main(port: int) -> None:
-    engine, app = Engine(port), web.Application()
+def load(port: int) -> None:
+    time.sleep(float(os.environ.get("LOAD_SECONDS", "0")))
+    if directory := os.environ.get("LOADED_DIR"):
+        while not Path(directory, str(port)).exists():
+            time.sleep(0.05)
+    if "CRASH" in os.environ:
+        sys.exit("it cannot load with CRASH")
+
+
+def main(port: int, model: str) -> None:
+    load(port)
+    engine, app = Engine(port, model), web.Application()
     app.router.add_put("/mode/{mode}", engine.set_mode)
     app.router.add_get("/health", engine.health)
     app.router.add_get("/v1/models", engine.models)
@@ -108,4 +125,4 @@ def main(port: int) -> None:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]))
+    main(int(sys.argv[1]), sys.argv[2])

@@ -9,10 +9,10 @@ import resource
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
-from pathlib import Path
 
 import pytest
 
+from tests.gateway.faulty_plugin import PLUGIN
 from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import Answer, Load, ask, errors, session, stream
 from tests.support.gateway_lab import GatewayNode, smg_process, wait_for_workers
@@ -23,27 +23,6 @@ from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
-PLUGIN = f"""
-    from kvtierd.hookspecs import hookimpl
-    from kvtierd.plan.engine import ProfileSource
-    from kvtierd_refengine.plugin import RefengineDriver
-
-    class Driver(RefengineDriver):
-        name = "faulty"
-        package = None
-
-        def profile(self, version):
-            return ProfileSource()
-
-        def launch(self, context):
-            argv = (context.python, {str(Path(__file__).with_name("faulty_engine.py"))!r}, str(context.port))
-            launch = super().launch(context.model_copy(update={{"role": "both", "env": {{}}}}))
-            return launch.model_copy(update={{"argv": argv, "handover": context.env.get("HANDOVER", "")}})
-
-    @hookimpl
-    def kvtierd_engine_drivers():
-        return [Driver()]
-"""
 ENGINE = {"plugin": "faulty", "model": "refengine", "args": {"l3": "off"}}
 ROUND_ROBIN = {"gateway": {"policy": "round_robin"}}
 

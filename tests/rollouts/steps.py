@@ -312,7 +312,9 @@ class Steps:
     def expect_loading(self, hosts, count):
         """Expects that so many engines load on each of these hosts now."""
         for host in self._hosts(hosts):
-            loading = [str(run) for run in host.backend.loading_runs if run.kind == "engine" and run.is_active]
+            loading = [
+                str(run) for run in host.backend.loading_runs if run.kind == "engine" and run.is_active
+            ]
             self._expect(len(loading) == int(count), f"the engines that load are {sorted(loading)}")
 
     def expect_starts(self, hosts, slot, count):

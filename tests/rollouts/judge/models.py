@@ -21,7 +21,9 @@ class Models:
         is_edited_since = judge.edited_seconds[run.host.name] > stopped_seconds
         if was_down or is_edited_since:
             return
-        rivals = [other for other, values in self._changes.items() if values == change and _loads_beside(other, run)]
+        rivals = [
+            other for other, values in self._changes.items() if values == change and _loads_beside(other, run)
+        ]
         self._changes[run] = change
         names = ", ".join(map(str, rivals))
         if rivals and not judge.failures.has_served_on(run.host, change):
