@@ -31,6 +31,9 @@ class EngineMoves:
         keeps_place = restart.is_automatic or restart.target is RestartTarget.RUNNING or keeps_name
         if view is None or view.kind != "engine" or view.pid is None or keeps_place:
             return None
+        # Each waiting restart asks in every round, and the placements of many engines are slow to collect.
+        if not self._needs_more_than_it_holds(view):
+            return None
         placements = self._placements_in_force()
         blockers = moves.find_restart_blockers(restart.unit, placements)
         if not blockers:
@@ -71,6 +74,12 @@ class EngineMoves:
             if blockers and unit not in deadlocks:
                 notes.append(f"{unit} waits for {moves.describe_blockers(blockers)}, and goes afterwards")
         return deadlocks, notes
+
+    def _needs_more_than_it_holds(self, view: UnitView) -> bool:
+        """Returns whether the plan in force gives the engine, or its successor, a port or device that it lacks."""
+        node = self._node
+        planned = node.plan.unit(node.successors.get(view.id, view.id)) if node.plan is not None else None
+        return bool(_ports_and_devices_or_none(planned) - _ports_and_devices_or_none(self._held_spec(view)))
 
     def _find_start_blockers(self, spec: UnitSpec) -> dict[str, PortsAndDevices]:
         return moves.find_start_blockers(spec, self._placements_in_force()) if spec.kind == "engine" else {}
