@@ -199,10 +199,13 @@ class Revisions:
 
     def _wanted_text(self, host, signed, *, is_withdrawn):
         replaced = signed.reached.get(host.name)
-        if is_withdrawn and replaced is not None and _own_edits(replaced) and not self._is_common(replaced):
+        if is_withdrawn and replaced is not None and self._has_own_edits(replaced):
             return replaced
         content = signed.revision.earlier if is_withdrawn else signed.revision.content
         return content.text or self._first_texts.get(host.name) or host.settings_file.read_text()
+
+    def _has_own_edits(self, text):
+        return bool(_own_edits(text)) and not self._is_common(text)
 
     def _may_keep(self, host, text):
         """Whether the file has edits of the host's own. Before its first revision, any but the common file has."""
@@ -210,9 +213,14 @@ class Revisions:
         return bool(_own_edits(text)) or (is_untouched and not self._is_common(text))
 
     async def _find_wrong_units(self, operator, signed, *, is_withdrawn):
-        """A problem is enough for a start that has lacked memory, and for a way back that no host could try."""
+        """A problem is enough for a start that has lacked memory, and for a way back with a bad value.
+
+        That is a revision which no host could try, or a file with a host's own edits, which a withdrawal brings back.
+        """
         work = self._find_missing_values()
-        is_way_back_bad = is_withdrawn and _is_bad_text(signed.revision.earlier.text)
+        replaced_own_texts = filter(self._has_own_edits, signed.reached.values())
+        ways_back = [signed.revision.earlier.text, *replaced_own_texts]
+        is_way_back_bad = is_withdrawn and any(map(_is_bad_text, ways_back))
         runs = [run for host in members_of(self._world) for run in host.backend.last_runs.values()]
         has_lacked_memory = any(run.ended_by == "exit" and not run.has_bad_value for run in runs)
         if work and (is_way_back_bad or has_lacked_memory) and await self._has_problem(operator):
