@@ -21,7 +21,8 @@ from tests.support.real_tier import install_plugin
 DEFAULT_SIZE = (8, 8)  # models, and replicas of each
 LOAD_SECONDS = 2.0
 LIMIT_SECONDS_PER_ENGINE = 30.0
-POLL_SECONDS = 1.0
+POLL_SECONDS = 2.0
+CALL_SECONDS = 60.0
 
 
 def follow_change(node: ModelsNode) -> int:
@@ -40,7 +41,7 @@ def follow_change(node: ModelsNode) -> int:
 def rows(models: int, replicas: int) -> list[Row]:
     """Applies one new variable to all engines."""
     names = [f"model{number}" for number in range(models)]
-    with ModelsNode(names, replicas) as node, node.clients() as answers:
+    with ModelsNode(names, replicas, call_seconds=CALL_SECONDS) as node, node.clients() as answers:
         node.write_env({"LOAD_SECONDS": str(LOAD_SECONDS)})
         began_seconds = time.monotonic()
         kvtierctl(node, "apply")

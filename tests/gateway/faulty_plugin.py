@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import Any
 
 from tests.support.gateway_clients import Answer, Load
 from tests.support.gateway_lab import GatewayNode
@@ -37,8 +38,9 @@ PLUGIN = f"""
 class ModelsNode(GatewayNode):
     """A gateway before ``replicas`` engines of each model. ``PLUGIN`` must be installed."""
 
-    def __init__(self, models: Sequence[str], replicas: int) -> None:
-        super().__init__(engine={"plugin": "faulty", "args": {"l3": "off"}}, count=len(models) * replicas)
+    def __init__(self, models: Sequence[str], replicas: int, **options: Any) -> None:
+        engine = {"plugin": "faulty", "args": {"l3": "off"}}
+        super().__init__(engine=engine, count=len(models) * replicas, **options)
         self.models = models
         self.model_of = {name: models[number // replicas] for number, name in enumerate(self.engines)}
         engines = {name: {"model": model, "env": {"TOKEN": model}} for name, model in self.model_of.items()}

@@ -1,9 +1,9 @@
-"""How many engines a healing takes out at once."""
+"""How many engines a healing or a change of several models takes out at once."""
 
 import pytest
 
 from kvtierd.cluster.peers.facts import Attempt
-from kvtierd.rollout.turn import ReplicaCount, Stage, healing_places, may_ask, may_take
+from kvtierd.rollout.turn import ReplicaCount, Stage, healing_places, may_ask, may_restart_beside, may_take
 
 
 def waves_of_healing(engines):
@@ -39,3 +39,17 @@ def test_the_first_asker_goes_on_asking_but_takes_the_turn_only_when_the_others_
     later = [Attempt("id", "b", "engine-e", Stage.ASKS)]
     assert (may_ask("a", "engine-e", later, 1), may_ask("c", "engine-e", later, 1)) == (True, False)
     assert (may_take(later, 1), may_take([], 1)) == (False, True)
+
+
+@pytest.mark.parametrize(
+    ("stages", "has_passed", "may_restart"),
+    [
+        ([Stage.TRYING], False, False),
+        ([Stage.TRYING], True, True),
+        ([Stage.TRYING, Stage.ASKS], True, False),
+        ([Stage.FAILED], True, False),
+    ],
+)
+def test_other_models_need_a_passed_change_room_and_no_failure(stages, has_passed, may_restart):
+    attempts = [Attempt("id", "a", f"engine-{stage}", stage) for stage in stages]
+    assert may_restart_beside(attempts, 2, has_passed=has_passed) == may_restart
