@@ -1,7 +1,7 @@
 """An engine that misbehaves on request, as real ones cannot be made to. Each token is ``TOKEN``, or else its port.
 
-It listens after ``LOAD_SECONDS``, and once the directory ``LOADED_DIR`` has a file named as its port. With ``CRASH`` it exits
-in place of that.
+It listens after ``LOAD_SECONDS``, and once the directory ``LOADED_DIR`` has a file named as its port.
+With ``CRASH`` it exits instead.
 
 ``PUT /mode/NAME`` sets how streams go: ok; hold (after the first token, until the mode changes);
 cut; error (an error event under status 200); 503. kvtierd's token proof always succeeds.
