@@ -64,6 +64,7 @@ from kvtierd.plan.pool.memory import (
     plan_pool,
     pool_holders,
     total_pool_bytes,
+    with_rank_limit,
 )
 from kvtierd.plan.pool.resize import fit_to_running
 from kvtierd.plan.remarks import Remarks
@@ -139,10 +140,11 @@ def make_plan(
         context = functools.partial(context, known_engine_ports=engine_ports)
     if ranks != estimate or has_collision:
         plan, _ = _run_planning_pass(context(master), ranks)
+    ceilings = ceilings or (running.ceilings if running else None)
     pool = fit_to_running(
         plan.pool,
         running,
-        ceilings or (running.ceilings if running else None),
+        ceilings,
         resize=resize,
         alone=settings.cluster.mode == "standalone",
     )
@@ -153,6 +155,7 @@ def make_plan(
     if running is not None and settings.has_pool and plan.pool.ceilings != running.ceilings:
         note = Note(code="pool.rebuilt", message="the pool is rebuilt: its ceiling is the size of one member")
         plan = plan.model_copy(update={"notes": (*plan.notes, note)})
+    plan = with_rank_limit(plan, settings, pool_runs=ceilings is not None)
     plan = _with_failover_plans(
         plan, lambda other: _run_planning_pass(context(other), ranks, pool, plan.left_out.keys())[0]
     )

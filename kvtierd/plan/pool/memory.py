@@ -15,15 +15,17 @@ from kvtierd.plan.hardware import needs_hugepages, series_defaults
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.memcache.limits import can_use_driver_memory, maps_only_hugepages
 from kvtierd.plan.memcache.minimums import MIN_DRIVER, predates_allocating_driver
-from kvtierd.plan.model import HugepagePlan, PoolPlan, Series, SsdPlan
+from kvtierd.plan.model import HugepagePlan, NodePlan, Note, PoolPlan, Refusal, Series, SsdPlan
 from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.units import HUGEPAGE_FILES, pool_id
 from kvtierd.quantities import GIB, MIB, align_down, format_size
-from kvtierd.settings import PoolSettings
+from kvtierd.settings import PoolSettings, Settings
 
 HUGETLB_LIMIT = "hugepages.cgroup-limit"
 UNUSED_PAGES = "hugepages.unused-size"
+TOO_MANY_RANKS = "pool.too-many-ranks"
 MIN_WORLD_SIZE = 16
+MAX_WORLD_SIZE = 1024  # MemCache takes no more ranks
 WORLD_SIZE = 256  # with MAX_SIZE_BYTES for a rank: the values of upstream's guide
 FABRIC_PROTOCOL = "device_sdma"  # the pool is A3's fabric memory, which the driver allocates
 SHARED_MEMORY_PROTOCOL = "host_shm"  # without hugepages the pool's memory is in /dev/shm
@@ -197,11 +199,12 @@ def _choose_world_size(
 ) -> int:
     """Returns [pool] world_size, with a refusal if it is too small; else a power of two with room to grow.
 
-    The counts of ranks are per node. ``spare_ranks`` and ``growth`` enlarge only the default.
+    The counts of ranks are per node. ``spare_ranks`` and ``growth`` enlarge only the default, up to MemCache's limit.
+    ``with_rank_limit`` refuses a cluster beyond that limit.
     """
     needed = ranks * nodes
     if pool.world_size is not None:
-        if pool.world_size < needed:
+        if pool.world_size < needed <= MAX_WORLD_SIZE:
             remarks.refuse(
                 "pool.world-size",
                 f"world_size {pool.world_size} is below the {needed} ranks of this plan",
@@ -212,7 +215,31 @@ def _choose_world_size(
     # same on every host as long as the hosts are alike.
     max_ranks = max(2 * (ranks + spare_ranks), ranks + spare_ranks + growth) * nodes
     next_power_of_two = 1 << (max_ranks - 1).bit_length()
-    return max(MIN_WORLD_SIZE, next_power_of_two)
+    return min(max(MIN_WORLD_SIZE, next_power_of_two), MAX_WORLD_SIZE)
+
+
+def with_rank_limit(plan: NodePlan, settings: Settings, *, pool_runs: bool) -> NodePlan:
+    """Returns the plan, with a refusal if a cluster of such hosts has more ranks than MemCache takes.
+
+    A running pool with the default world size gets a note instead, since its other hosts may have fewer ranks.
+    """
+    ranks = plan.pool.providers + plan.pool.clients
+    nodes = max(1, len(settings.cluster.nodes))
+    if not settings.has_pool or ranks * nodes <= MAX_WORLD_SIZE:
+        return plan
+    fitting_nodes = MAX_WORLD_SIZE // ranks
+    message = (
+        f"the pool has room for {pluralize(fitting_nodes, 'host')} like this one, and the cluster has {nodes}:"
+        f" each has {pluralize(ranks, 'rank')}, and MemCache takes {MAX_WORLD_SIZE} in all"
+    )
+    hint = "give each host fewer ranks: one is taken by each pool holder, and by each die of an engine"
+    if fitting_nodes:
+        hint = f"split [cluster] peers into clusters of at most {pluralize(fitting_nodes, 'host')}, or {hint}"
+    if pool_runs and settings.pool.world_size is None:
+        note = Note(code=TOO_MANY_RANKS, message=f"{message}. Its next start will be refused; {hint}")
+        return plan.model_copy(update={"notes": (*plan.notes, note)})
+    refusal = Refusal(code=TOO_MANY_RANKS, message=message, hint=hint)
+    return plan.model_copy(update={"refusals": (*plan.refusals, refusal)})
 
 
 def plan_hugepages(
