@@ -162,8 +162,7 @@ def _check_engine_arguments(file: Path, settings: Settings) -> list[dict[str, An
 
     by_message: dict[str, dict[str, Any]] = {}
     plugins = load_plugins()
-    nodes: list[str | None] = [peer.name for peer in settings.cluster.peers]
-    for node in nodes or [None]:
+    for node in _list_distinct_nodes(settings):
         # An empty host causes refusals of its own, so only findings about the engines' arguments are kept below.
         nowhere = Inventory(hostname=node or "host", memory_total_bytes=0, memory_available_bytes=0)
         try:
@@ -177,6 +176,24 @@ def _check_engine_arguments(file: Path, settings: Settings) -> list[dict[str, An
                 by_message[message] = {"file": str(file), "line": None, "key": "", "code": code}
                 by_message[message] |= {"message": message, "hint": hint, "severity": severity}
     return list(by_message.values())
+
+
+def _list_distinct_nodes(settings: Settings) -> list[str | None]:
+    """Returns the first of each group of nodes whose engines get the same findings; ``[None]`` without peers.
+
+    Nodes differ in the gateway and in their place in each engine: none, its head, its highest rank, or between these.
+    """
+    from kvtierd.plan.network.closed_ports import gateway_nodes
+
+    names = tuple(peer.name for peer in settings.cluster.peers)
+    engines_nodes = [engine.nodes or names for engine in settings.engine]
+    first_by_kind: dict[object, str | None] = {}
+    for name in names:
+        places = tuple((name in nodes, name == nodes[0], name == nodes[-1]) for nodes in engines_nodes)
+        is_witness = all(node.name != name for node in settings.cluster.nodes)
+        has_gateway = name in gateway_nodes(settings, name)
+        first_by_kind.setdefault((places, is_witness, has_gateway), name)
+    return list(first_by_kind.values()) or [None]
 
 
 def _check_memcache_file(file: Path, kind: str, version: str) -> list[dict[str, Any]]:

@@ -4,6 +4,7 @@ import io
 import json
 import time
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -12,6 +13,8 @@ from kvtierd.cli.console import Console
 from kvtierd.cli.status_text import render
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import UnitError
+from kvtierd.node.planning import inputs
+from tests.support.nodes import to_toml
 
 A2 = [
     "--settings",
@@ -156,6 +159,24 @@ def test_conf_check_reports_the_args_that_a_driver_refuses(run, tmp_path, plugin
     errors = [problem for problem in json.loads(out)["problems"] if problem["severity"] == "error"]
     assert (exit_code, [error["code"] for error in errors]) == (1, [code])
     assert errors[0]["message"].startswith("engine chat: ")
+
+
+def test_conf_check_plans_one_of_equal_nodes_and_each_that_differs(run, tmp_path):
+    peers = [{"name": f"n{number}", "address": f"10.0.0.{number + 1}"} for number in range(60)]
+    settings = {
+        "cluster": {"mode": "static", "master": "n0", "insecure": True, "peers": peers},
+        "pool": {"dram": "64GiB"},
+        "engine": {
+            "everywhere": {"plugin": "refengine", "port": 8000},
+            "odd": {"plugin": "refengine", "port": 8001, "nodes": ["n30"], "args": {"block-size": "many"}},
+        },
+    }
+    path = tmp_path / "s.toml"
+    path.write_text(to_toml(settings))
+    with mock.patch.object(inputs, "plan_for", wraps=inputs.plan_for) as plan_for:
+        _, out, _ = run("conf", "check", path, "--json")
+    assert [problem["code"] for problem in json.loads(out)["problems"]] == ["engine.arg-value"], out
+    assert [call.kwargs["node"] for call in plan_for.call_args_list] == ["n0", "n1", "n30", "n59"]
 
 
 def test_conf_check_ignores_this_shell_s_environment(run, monkeypatch):
