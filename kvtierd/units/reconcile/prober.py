@@ -72,8 +72,13 @@ class Prober:
 
     def next_due(self, managed: ManagedUnit) -> float | None:
         """Returns when the next probe is due, or ``None`` if none is scheduled."""
-        waits = managed.running and _may_probe(managed) and managed.status.state in _PROBED_STATES
-        return managed.next_probe_at if waits and self._has_checks(managed.spec_to_probe()) else None
+        spec = managed.spec_to_probe()
+        if not managed.running or managed.status.state not in _PROBED_STATES or not self._has_checks(spec):
+            return None
+        if managed.probing is not None and managed.status.state is UnitState.STARTING:
+            # The probe in flight wakes nobody if it fails as the last one did.
+            return self._next_probe_time(spec.readiness.interval_seconds, starting=True)
+        return managed.next_probe_at if _may_probe(managed) else None
 
     def _has_checks(self, spec: UnitSpec) -> bool:
         """Returns whether the unit has probes, ports or an extra check."""
@@ -82,7 +87,7 @@ class Prober:
     async def _probe(self, managed: ManagedUnit, process: UnitProcess) -> None:
         """Runs the probes, a due port check and the extra check, stores the results and schedules the next probe.
 
-        Wakes the supervisor if the outcome has changed or the unit is starting. Drops the results of an ended run.
+        Wakes the supervisor if the outcome has changed, or a starting unit passes. Drops the results of an ended run.
         """
         spec = managed.spec_to_probe()
         readiness = spec.readiness
@@ -123,11 +128,12 @@ class Prober:
         # No await below, or the result could be stored for a later run than the one just checked.
         # ``changed`` compares with the previous result, so it comes before ``set_probe``.
         changed = managed.probe is None or managed.probe.ok != result.ok
+        has_new_conflict = conflict != managed.port_conflict
         starting = managed.status.state in {UnitState.PLANNED, UnitState.STARTING}
         managed.set_probe(result)
         managed.port_conflict = conflict
         managed.next_probe_at = self._next_probe_time(readiness.interval_seconds, starting=starting)
-        if changed or starting:
+        if changed or (starting and (result.ok or has_new_conflict)):
             self._wake()
 
     def _is_port_check_due(self, managed: ManagedUnit, result: ProbeResult) -> bool:
@@ -142,13 +148,10 @@ class Prober:
         return age_seconds >= (PORT_CHECK_SECONDS if ready else PORT_CHECK_UNREADY_SECONDS)
 
     def _next_probe_time(self, interval_seconds: float, *, starting: bool) -> float:
-        """Returns when to probe next: after the interval during a start, otherwise at the next aligned tick.
-
-        Aligned times let the loop wake once for all ready units.
-        """
+        """Returns when to probe next. The times are aligned, so that the loop wakes once for all units."""
         now = self._clock()
         if starting:
-            return now + interval_seconds
+            return next_tick(now + interval_seconds / 2, interval_seconds)  # not the tick that is just due
         return next_tick(now, max(interval_seconds, STEADY_PROBE_SECONDS))
 
 

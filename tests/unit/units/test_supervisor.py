@@ -768,6 +768,40 @@ async def test_extra_checks_decide_about_readiness_and_are_tried_again(
     assert world.view().state is UnitState.READY
 
 
+async def test_loading_units_share_one_pass_for_each_interval_and_a_first_answer_counts_at_once(
+    make_world: Callable[..., World], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def skip_to_timeout(wake: asyncio.Event, seconds: float) -> None:
+        for _ in range(10):
+            await asyncio.sleep(0)
+        if not wake.is_set():
+            world.now += seconds
+
+    monkeypatch.setattr("kvtierd.units.supervisor.wait_for_event", skip_to_timeout)
+    check = mock.AsyncMock(return_value="loading")
+    world = make_world(extra_checks={"engine": check})
+    for name in "abcd":
+        world.plan = [*world.plan, spec(name, readiness=Readiness(deadline_seconds=600, interval_seconds=1))]
+        await world.steps(after=0.3)
+    await world.supervisor.wait(60)
+
+    async def run_passes(count: int) -> float:
+        began = world.now
+        for _ in range(count):
+            await world.supervisor.step(world.plan)
+            await world.supervisor.wait(60)
+        return world.now - began
+
+    await run_passes(3)
+    check.reset_mock()
+    assert await run_passes(10) == 10
+    assert check.call_count == 40
+    check.return_value = None
+    assert await run_passes(1) == 0
+    await world.supervisor.step(world.plan)
+    assert set(world.supervisor.states()) == {UnitState.READY}
+
+
 async def test_a_ready_unit_is_probed_less_often(make_world: Callable[..., World]) -> None:
     probes = []
 
