@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvtierd.base.sanitize import sanitize
 from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
     SocketOption,
     connect,
-    print_quoted,
     print_raw,
 )
 from kvtierd.cli.completion import NodeOption, UnitArgument
@@ -50,23 +51,22 @@ def logs(
         from kvtierd.plan.units import resolve_unit
 
         if node is None and not has_printed and (unit_ids := stored.unit_ids()):
-            for text in asyncio.run(stored.output(resolve_unit(unit, unit_ids), lines)):
-                _print_line(text, as_json=as_json)
+            _print_lines(asyncio.run(stored.output(resolve_unit(unit, unit_ids), lines)), as_json=as_json)
 
     with show_without_daemon(settings, socket, show_stored), connect(settings, socket) as client:
         if node is None:
-            output = client.logs(unit, lines=lines, follow=follow)
+            output = client.logs(unit, lines=lines, follow=follow, batched=True)
         else:
-            output = client.node_logs(node, unit, lines=lines, follow=follow)
-        for line in output:
+            output = client.node_logs(node, unit, lines=lines, follow=follow, batched=True)
+        for message in output:
             has_printed = True
-            _print_line(line.text, as_json=as_json)
+            _print_lines([message.text, *message.further_lines], as_json=as_json)
 
 
-def _print_line(text: str, *, as_json: bool) -> None:
+def _print_lines(lines: Sequence[str], *, as_json: bool) -> None:
     if as_json:
-        print_raw(json.dumps({"text": text}))
+        lines = [json.dumps({"text": line}) for line in lines]
     elif sys.stdout.isatty():
-        print_quoted(text)
-    else:
-        print_raw(text)
+        lines = [sanitize(line) for line in lines]
+    if lines:
+        print_raw("\n".join(lines))

@@ -72,5 +72,7 @@ def sanitize_line(message: str) -> str:
 
     Colours are dropped, control characters are escaped, and a tab becomes a space.
     """
-    shown = "".join(c if c.isprintable() else " " for c in sanitize(message))
+    shown = sanitize(message)
+    if not shown.isprintable():
+        shown = "".join(c if c.isprintable() else " " for c in shown)
     return shown if len(shown) <= MAX_TEXT_CHARS else shown[: MAX_TEXT_CHARS - 1] + "…"

@@ -21,7 +21,7 @@ from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.events import events_from_wire
 from kvtierd.cluster.peers.facts import ClockOffset, NodeFacts, PoolDrain, ShutdownNotice
 from kvtierd.cluster.peers.forwarding import MAX_REPLY_BYTES, ForwardedCall, call_to_wire
-from kvtierd.cluster.peers.logs import line_from_wire
+from kvtierd.cluster.peers.logs import lines_from_wire
 from kvtierd.cluster.peers.refusals import RefusalCounter
 from kvtierd.cluster.peers.wire import (
     KEEPALIVE_SECONDS,
@@ -304,23 +304,23 @@ class PeerLink:
 
     async def stream_logs(
         self, unit: str, lines: int, timeout_seconds: float, *, follow: bool
-    ) -> AsyncGenerator[str]:
-        """Yields the output lines of a unit on the peer.
+    ) -> AsyncGenerator[list[str]]:
+        """Yields lists of the output lines of a unit on the peer.
 
         Raises ``ClusterError`` if the call fails or the peer reports an error.
 
         With ``follow`` there is no time limit: close the generator (``aclosing``) to disconnect.
         """
         request = pb.PeerLogsRequest(
-            cluster=self._cluster, sender=self._node, unit=unit, lines=lines, follow=follow
+            cluster=self._cluster, sender=self._node, unit=unit, lines=lines, follow=follow, batched=True
         )
         methods = await self._ensure_stub()
         call = methods.Logs(request, timeout=None if follow else timeout_seconds, metadata=self._metadata)
         try:
-            async for line in call:
-                if line.code:
-                    raise _error_from_reply(line)
-                yield self._parse_reply(line_from_wire, line)
+            async for message in call:
+                if message.code:
+                    raise _error_from_reply(message)
+                yield self._parse_reply(lines_from_wire, message)
         except grpc.aio.AioRpcError as error:
             raise self._record_failure("Logs", error, timeout_seconds) from None
         except asyncio.CancelledError:

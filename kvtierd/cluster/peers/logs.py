@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Iterable, Iterator
 from typing import Protocol
 
+from kvtierd.base.line_batches import group_lines
 from kvtierd.cluster.peers.events import sanitize_line
 from kvtierd.cluster.peers.wire import validate_text
 from kvtierd.cluster.v1 import peers_pb2 as pb
@@ -14,16 +15,20 @@ MAX_LOG_STREAMS = 8  # that a node serves at once, so that readers leave room fo
 
 
 class ReadLogs(Protocol):
-    """Yields a unit's last lines as other nodes may see them, and with ``follow`` the new ones. Raises ``KvtierError``."""
+    """Yields lists of a unit's last lines as other nodes may see them, and with ``follow`` of the new ones.
 
-    def __call__(self, unit: str, lines: int, *, follow: bool) -> AsyncGenerator[str]: ...
+    Raises ``KvtierError``.
+    """
 
-
-def line_to_wire(line: str) -> pb.PeerLogLine:
-    """Returns the protobuf form of a line, without colours, escaped and cut to ``MAX_TEXT_CHARS``."""
-    return pb.PeerLogLine(text=sanitize_line(line))
+    def __call__(self, unit: str, lines: int, *, follow: bool) -> AsyncGenerator[list[str]]: ...
 
 
-def line_from_wire(wire: pb.PeerLogLine) -> str:
-    """Returns the line's validated text. Raises ``ClusterError`` (``cluster.malformed``)."""
-    return validate_text("a line", wire.text)
+def lines_to_wire(lines: Iterable[str], *, batched: bool) -> Iterator[pb.PeerLogLine]:
+    """Yields the messages for these lines, which are without colours, escaped and cut to ``MAX_TEXT_CHARS``."""
+    for first, *further in group_lines(map(sanitize_line, lines), batched=batched):
+        yield pb.PeerLogLine(text=first, further_lines=further)
+
+
+def lines_from_wire(wire: pb.PeerLogLine) -> list[str]:
+    """Returns the message's validated lines. Raises ``ClusterError`` (``cluster.malformed``)."""
+    return [validate_text("a line", line) for line in (wire.text, *wire.further_lines)]

@@ -28,7 +28,7 @@ from kvtierd.cluster.peers.facts import NodeFacts, PoolDrain
 from kvtierd.cluster.peers.forwarding import ForwardedCall, call_from_wire, error_to_piece, reply_to_pieces
 from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import FailableReply, PeerLink
-from kvtierd.cluster.peers.logs import MAX_LINES, MAX_LOG_STREAMS, ReadLogs, line_to_wire
+from kvtierd.cluster.peers.logs import MAX_LINES, MAX_LOG_STREAMS, ReadLogs, lines_to_wire
 from kvtierd.cluster.peers.refusals import RefusalCounter
 from kvtierd.cluster.peers.wire import (
     HEARTBEAT_SECONDS,
@@ -326,16 +326,16 @@ class PeerServer(peers_pb2_grpc.PeersServicer):
         peer = await self._admit_caller(context, request.sender, request.cluster)
         link = self._links[peer]
         try:
-            async with contextlib.aclosing(self._stream_log_lines(request)) as lines:
-                async for line in lines:
+            async with contextlib.aclosing(self._stream_log_lines(request)) as messages:
+                async for message in messages:
                     if self._links.get(peer) is not link:  # a reload has removed the peer
                         return
-                    await context.write(line_to_wire(line))
+                    await context.write(message)
         except KvtierError as error:
             await context.write(_error_reply(pb.PeerLogLine, error))
 
-    async def _stream_log_lines(self, request: pb.PeerLogsRequest) -> AsyncGenerator[str]:
-        """Yields the unit's output lines, of which at most ``MAX_LINES`` are past ones.
+    async def _stream_log_lines(self, request: pb.PeerLogsRequest) -> AsyncGenerator[pb.PeerLogLine]:
+        """Yields messages with the unit's output lines, of which at most ``MAX_LINES`` are past ones.
 
         Raises ``ClusterError`` if the node has no units or too many readers.
         """
@@ -352,8 +352,9 @@ class PeerServer(peers_pb2_grpc.PeersServicer):
         self._log_streams += 1
         try:
             async with contextlib.aclosing(output):
-                async for line in output:
-                    yield line
+                async for lines in output:
+                    for message in lines_to_wire(lines, batched=request.batched):
+                        yield message
         finally:
             self._log_streams -= 1
 

@@ -877,32 +877,36 @@ class PeerEvent(_message.Message):
     def __init__(self, id: _Optional[int] = ..., at_unix_seconds: _Optional[float] = ..., severity: _Optional[str] = ..., kind: _Optional[str] = ..., unit: _Optional[str] = ..., message: _Optional[str] = ...) -> None: ...
 
 class PeerLogsRequest(_message.Message):
-    __slots__ = ("cluster", "sender", "unit", "lines", "follow")
+    __slots__ = ("cluster", "sender", "unit", "lines", "follow", "batched")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
     UNIT_FIELD_NUMBER: _ClassVar[int]
     LINES_FIELD_NUMBER: _ClassVar[int]
     FOLLOW_FIELD_NUMBER: _ClassVar[int]
+    BATCHED_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     sender: str
     unit: str
     lines: int
     follow: bool
-    def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., unit: _Optional[str] = ..., lines: _Optional[int] = ..., follow: _Optional[bool] = ...) -> None: ...
+    batched: bool
+    def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., unit: _Optional[str] = ..., lines: _Optional[int] = ..., follow: _Optional[bool] = ..., batched: _Optional[bool] = ...) -> None: ...
 
 class PeerLogLine(_message.Message):
-    __slots__ = ("code", "problem", "why", "hint", "text")
+    __slots__ = ("code", "problem", "why", "hint", "text", "further_lines")
     CODE_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     WHY_FIELD_NUMBER: _ClassVar[int]
     HINT_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
+    FURTHER_LINES_FIELD_NUMBER: _ClassVar[int]
     code: str
     problem: str
     why: str
     hint: str
     text: str
-    def __init__(self, code: _Optional[str] = ..., problem: _Optional[str] = ..., why: _Optional[str] = ..., hint: _Optional[str] = ..., text: _Optional[str] = ...) -> None: ...
+    further_lines: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, code: _Optional[str] = ..., problem: _Optional[str] = ..., why: _Optional[str] = ..., hint: _Optional[str] = ..., text: _Optional[str] = ..., further_lines: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PeerForwardRequest(_message.Message):
     __slots__ = ("cluster", "sender", "rpc", "request", "user", "command_id")

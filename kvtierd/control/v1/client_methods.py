@@ -41,11 +41,11 @@ class ClientMethods:
     def events(self, follow: bool | None = None, last: int | None = None, cluster: bool | None = None) -> Iterator[pb.Event]:
         return self._stream("Events", pb.EventsRequest(follow=follow, last=last, cluster=cluster))
 
-    def logs(self, unit: str | None = None, lines: int | None = None, follow: bool | None = None) -> Iterator[pb.LogLine]:
-        return self._stream("Logs", pb.LogsRequest(unit=unit, lines=lines, follow=follow))
+    def logs(self, unit: str | None = None, lines: int | None = None, follow: bool | None = None, batched: bool | None = None) -> Iterator[pb.LogLine]:
+        return self._stream("Logs", pb.LogsRequest(unit=unit, lines=lines, follow=follow, batched=batched))
 
-    def node_logs(self, node: str | None = None, unit: str | None = None, lines: int | None = None, follow: bool | None = None) -> Iterator[pb.LogLine]:
-        return self._stream("NodeLogs", pb.NodeLogsRequest(node=node, unit=unit, lines=lines, follow=follow))
+    def node_logs(self, node: str | None = None, unit: str | None = None, lines: int | None = None, follow: bool | None = None, batched: bool | None = None) -> Iterator[pb.LogLine]:
+        return self._stream("NodeLogs", pb.NodeLogsRequest(node=node, unit=unit, lines=lines, follow=follow, batched=batched))
 
     def control_unit(self, unit: str | None = None, action: pb.ControlUnitRequest.Action | str | None = None, wait_seconds: float | None = None, force: bool | None = None, now: bool | None = None, ignore_halt: bool | None = None, follows_starts: bool | None = None) -> pb.ControlUnitReply:
         return self._call("ControlUnit", pb.ControlUnitRequest(unit=unit, action=action, wait_seconds=wait_seconds, force=force, now=now, ignore_halt=ignore_halt, follows_starts=follows_starts))

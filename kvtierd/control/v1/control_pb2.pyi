@@ -1152,32 +1152,38 @@ class Event(_message.Message):
     def __init__(self, id: _Optional[int] = ..., at: _Optional[float] = ..., severity: _Optional[str] = ..., kind: _Optional[str] = ..., unit: _Optional[str] = ..., message: _Optional[str] = ..., node: _Optional[str] = ...) -> None: ...
 
 class LogsRequest(_message.Message):
-    __slots__ = ("unit", "lines", "follow")
+    __slots__ = ("unit", "lines", "follow", "batched")
     UNIT_FIELD_NUMBER: _ClassVar[int]
     LINES_FIELD_NUMBER: _ClassVar[int]
     FOLLOW_FIELD_NUMBER: _ClassVar[int]
+    BATCHED_FIELD_NUMBER: _ClassVar[int]
     unit: str
     lines: int
     follow: bool
-    def __init__(self, unit: _Optional[str] = ..., lines: _Optional[int] = ..., follow: _Optional[bool] = ...) -> None: ...
+    batched: bool
+    def __init__(self, unit: _Optional[str] = ..., lines: _Optional[int] = ..., follow: _Optional[bool] = ..., batched: _Optional[bool] = ...) -> None: ...
 
 class NodeLogsRequest(_message.Message):
-    __slots__ = ("node", "unit", "lines", "follow")
+    __slots__ = ("node", "unit", "lines", "follow", "batched")
     NODE_FIELD_NUMBER: _ClassVar[int]
     UNIT_FIELD_NUMBER: _ClassVar[int]
     LINES_FIELD_NUMBER: _ClassVar[int]
     FOLLOW_FIELD_NUMBER: _ClassVar[int]
+    BATCHED_FIELD_NUMBER: _ClassVar[int]
     node: str
     unit: str
     lines: int
     follow: bool
-    def __init__(self, node: _Optional[str] = ..., unit: _Optional[str] = ..., lines: _Optional[int] = ..., follow: _Optional[bool] = ...) -> None: ...
+    batched: bool
+    def __init__(self, node: _Optional[str] = ..., unit: _Optional[str] = ..., lines: _Optional[int] = ..., follow: _Optional[bool] = ..., batched: _Optional[bool] = ...) -> None: ...
 
 class LogLine(_message.Message):
-    __slots__ = ("text",)
+    __slots__ = ("text", "further_lines")
     TEXT_FIELD_NUMBER: _ClassVar[int]
+    FURTHER_LINES_FIELD_NUMBER: _ClassVar[int]
     text: str
-    def __init__(self, text: _Optional[str] = ...) -> None: ...
+    further_lines: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, text: _Optional[str] = ..., further_lines: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ControlUnitRequest(_message.Message):
     __slots__ = ("unit", "action", "wait_seconds", "force", "now", "ignore_halt", "follows_starts")

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 
+from kvtierd.base.line_batches import group_lines
 from kvtierd.base.secrets.redact import Redactor
 from kvtierd.cluster.events import ClusterEvents
 from kvtierd.control.event_messages import event_message
@@ -52,66 +53,72 @@ class LogVerbs:
                 yield event_message(event, node)
 
     @verb("Logs")
-    async def logs(self, unit: str, lines: int, *, follow: bool) -> AsyncIterator[pb.LogLine]:
-        """Yields a local unit's last lines unmasked (``DEFAULT_LINES`` for 0); with ``follow``, new lines too."""
-        async with contextlib.aclosing(
-            self._stream_output(self._node.resolve_unit_id(unit), lines, follow=follow)
-        ) as output:
-            async for line in output:
-                yield pb.LogLine(text=line)
+    def logs(self, unit: str, lines: int, *, follow: bool, batched: bool) -> AsyncIterator[pb.LogLine]:
+        """Streams a local unit's last lines unmasked (``DEFAULT_LINES`` for 0); with ``follow``, new lines too."""
+        output = self._stream_output(self._node.resolve_unit_id(unit), lines, follow=follow)
+        return _stream_messages(output, batched=batched)
 
     @verb("NodeLogs")
-    async def node_logs(self, node: str, unit: str, lines: int, *, follow: bool) -> AsyncIterator[pb.LogLine]:
-        """Yields the output of a unit on the named node. A peer masks secrets; this node's output is unmasked."""
+    def node_logs(
+        self, node: str, unit: str, lines: int, *, follow: bool, batched: bool
+    ) -> AsyncIterator[pb.LogLine]:
+        """Streams the output of a unit on the named node. A peer masks secrets; this node's output is unmasked."""
         if node in {self._node.name, self._node.membership.name}:
-            output = self._stream_output(self._node.resolve_unit_id(unit), lines, follow=follow)
-        else:
-            output = self._stream_peer_output(node, unit, lines, follow=follow)
-        async with contextlib.aclosing(output):
-            async for line in output:
-                yield pb.LogLine(text=line)
+            return self.logs(unit, lines, follow=follow, batched=batched)
+        return _stream_messages(self._stream_peer_output(node, unit, lines, follow=follow), batched=batched)
 
-    async def output_for_peers(self, unit: str, lines: int, *, follow: bool) -> AsyncGenerator[str]:
+    async def output_for_peers(self, unit: str, lines: int, *, follow: bool) -> AsyncGenerator[list[str]]:
         """Yields a unit's output as the status shows it: without secrets, log tags and logged requests."""
         unit_id = self._node.resolve_unit_id(unit)
         async with contextlib.aclosing(self._stream_output(unit_id, lines, follow=follow)) as output:
             run = self._node.supervisor.instance(unit_id)
             secrets = secrets_of(self._node, unit_id)
             redact = Redactor(secrets)
-            async for line in output:
+            async for unmasked in output:
                 # A stream outlasts restarts, which may bring other secrets.
                 if self._node.supervisor.instance(unit_id) != run:
                     run = self._node.supervisor.instance(unit_id)
                     secrets |= secrets_of(self._node, unit_id)
                     redact = Redactor(secrets)
-                for shown in without_client_text([line]):
-                    yield await asyncio.to_thread(redact, shown)
+                for batch in group_lines(unmasked, batched=True):
+                    yield await asyncio.to_thread(_mask_lines, batch, redact)
 
-    async def _stream_output(self, unit_id: str, lines: int, *, follow: bool) -> AsyncGenerator[str]:
-        """Yields the unit's last lines unmasked (``DEFAULT_LINES`` for 0); with ``follow``, new lines too."""
+    async def _stream_output(self, unit_id: str, lines: int, *, follow: bool) -> AsyncGenerator[list[str]]:
+        """Yields lists of the unit's last lines unmasked (``DEFAULT_LINES`` for 0); with ``follow``, of new ones too."""
         backend = self._node.backend
         lines = lines or DEFAULT_LINES
         if not follow:
-            for line in await backend.tail(unit_id, lines):
-                yield line
+            yield await backend.tail(unit_id, lines)
             return
         async with contextlib.aclosing(backend.follow(unit_id, lines)) as stream:  # type: ignore[type-var]
             async for line in stream:
-                yield line
+                yield [line]
 
     async def _stream_peer_output(
         self, name: str, unit: str, lines: int, *, follow: bool
-    ) -> AsyncGenerator[str]:
+    ) -> AsyncGenerator[list[str]]:
         """Yields a unit's output from a peer. An unknown node raises ``ClusterError``, an unknown unit ``UsageError``."""
         link = find_link(self._node, name)
         try:
             async with contextlib.aclosing(
                 link.stream_logs(unit, lines, PEER_SECONDS, follow=follow)
             ) as output:
-                async for line in output:
-                    yield line
+                async for batch in output:
+                    yield batch
         except ClusterError as error:
             if error.stable_code != "unit.unknown":
                 raise
             # The same exit code as for a unit of this node.
             raise UsageError(f"on {name}, {error.message}", hint=error.hint, code="unit.unknown") from None
+
+
+async def _stream_messages(output: AsyncGenerator[list[str]], *, batched: bool) -> AsyncIterator[pb.LogLine]:
+    async with contextlib.aclosing(output):
+        async for lines in output:
+            for first, *further in group_lines(lines, batched=batched):
+                yield pb.LogLine(text=first, further_lines=further)
+
+
+def _mask_lines(lines: list[str], redact: Redactor) -> list[str]:
+    """Masks each line by itself, since a ``Redactor`` would read a list as a command line."""
+    return [redact(line) for line in without_client_text(lines)]

@@ -217,10 +217,10 @@ LINE = "\x1b[0;36m(EngineCore pid=7)\x1b[0;0m \x1b]0;title\x07[rank0]\t中文"
 def test_logs_are_safe_on_a_terminal_and_as_they_are_in_a_file(terminal, capsys):
     with answering(LINE):
         assert terminal(lambda: kvtierctl("logs", "x")) == (
-            "(EngineCore pid=7) \\x1b]0;title\\x07[rank0]\t中文\n"
+            "(EngineCore pid=7) \\x1b]0;title\\x07[rank0]\t中文\n" * 2  # the message's first and further line
         )
         kvtierctl("logs", "x")
-    assert capsys.readouterr().out == LINE + "\n"
+    assert capsys.readouterr().out == f"{LINE}\n" * 2
 
 
 @pytest.mark.parametrize("verb", ["status", "events", "logs x", "start x"])
@@ -229,7 +229,8 @@ def test_json_has_what_was_written(terminal, verb):
         told = terminal(lambda: kvtierctl(*verb.split(), "--json"))
     document, _, warning = told.partition("kvtierctl: warning: ")  # a terminal shows stderr too
     assert json.dumps(LINE) in document
-    json.loads(document)
+    for each in document.splitlines() if verb == "logs x" else [document]:
+        json.loads(each)
     assert "\x1b" not in warning
 
 

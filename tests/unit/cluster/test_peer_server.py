@@ -282,7 +282,7 @@ async def test_logs_go_to_a_few_readers_among_the_peers_and_to_nobody_else(secur
     async def logs(unit, lines, *, follow):
         if unit != "e":
             raise ClusterError("there is no such unit", hint="units: e", code="unit.unknown")
-        yield f"{lines} lines\x1b"
+        yield [f"{lines} lines\x1b"]
         if follow:
             try:
                 await asyncio.Future()
@@ -294,7 +294,7 @@ async def test_logs_go_to_a_few_readers_among_the_peers_and_to_nobody_else(secur
 
     secure.network.handlers.logs = logs
     link = secure.link_of("b").links["a"]
-    assert await read("e") == ["10000 lines\\x1b"]
+    assert await read("e") == [["10000 lines\\x1b"]]
     with pytest.raises(ClusterError) as raised:
         await read("f")
     assert (raised.value.stable_code, raised.value.hint) == ("unit.unknown", "units: e")
@@ -309,6 +309,23 @@ async def test_logs_go_to_a_few_readers_among_the_peers_and_to_nobody_else(secur
 
     request = pb.PeerLogsRequest(cluster=CLUSTER, sender="x", unit="e")
     assert await status_of(secure.caller("x").stub.Logs(request, timeout=PATIENCE_SECONDS).read()) == DENIED
+
+
+async def test_logs_travel_in_batches_that_fit_a_message_unless_the_peer_reads_none(secure):
+    output = ["\N{GRINNING FACE}" * 2000] * 100
+
+    async def logs(_unit, _lines, *, follow):
+        yield output
+
+    secure.network.handlers.logs = logs
+    link = secure.link_of("b").links["a"]
+    batches = [batch async for batch in link.stream_logs("e", 100, PATIENCE_SECONDS, follow=False)]
+    assert [line for batch in batches for line in batch] == output
+    assert len(batches) < 10
+
+    request = pb.PeerLogsRequest(cluster=CLUSTER, sender="b", unit="e")
+    call = secure.caller("b").stub.Logs(request, timeout=PATIENCE_SECONDS)
+    assert [message.text async for message in call] == output
 
 
 async def test_a_node_without_elections_refuses_them(secure):
