@@ -28,15 +28,20 @@ def tree_cpu_seconds(*pids: int) -> float:
     return total
 
 
+def ended_children_cpu_seconds() -> float:
+    """Of all subprocesses that this process has waited for."""
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
 def python_cpu_seconds(*arguments: str) -> float:
     """Of a new Python process, which may cache its bytecode."""
     environment = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}
-    before = resource.getrusage(resource.RUSAGE_CHILDREN)
+    before = ended_children_cpu_seconds()
     subprocess.run(
         [sys.executable, *arguments], env=environment, check=True, stdout=subprocess.DEVNULL, timeout=60
     )
-    after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+    return ended_children_cpu_seconds() - before
 
 
 @contextlib.contextmanager
