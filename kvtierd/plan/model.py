@@ -14,8 +14,8 @@ from pydantic import Field, model_validator
 
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.secrets.redact import Redactor, secrets_in
-from kvtierd.plan.inventory import Record
 from kvtierd.plan.model_cache import PoolSupport
+from kvtierd.plan.record import Record, computed_once
 from kvtierd.plan.shares import EngineShare
 
 Series = Literal["300I-A2", "800I-A2", "A3", "A5", "emulated"]
@@ -383,6 +383,7 @@ class UnitSpec(Record):
     guard_file: str | None = None
 
     @property
+    @computed_once
     def digest(self) -> str:
         """A hash of the fields whose change needs a restart of the running process; ``planned_digest`` if set."""
         # Add a field only where it is set, as below; otherwise every running unit's digest changes with an upgrade.
@@ -704,7 +705,11 @@ class NodePlan(Record):
 
     def unit(self, unit_id: str) -> UnitSpec | None:
         """Returns the specification with this id, or ``None``."""
-        return next((u for u in self.units if u.id == unit_id), None)
+        return self._units_by_id().get(unit_id)
+
+    @computed_once
+    def _units_by_id(self) -> dict[str, UnitSpec]:
+        return {unit.id: unit for unit in self.units}
 
     def left_out_problems(self) -> list[Problem]:
         """Returns a problem for each engine that is left out."""

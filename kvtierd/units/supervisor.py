@@ -490,7 +490,7 @@ class Supervisor:
             busy=managed.busy,
             start_blocker=start_blocker,
             port_conflict=port_conflict,
-            spec_digest=managed.spec_digest,
+            spec_digest=managed.spec.digest,
             started_for=managed.started_for,
             run_spec=managed.spec_to_probe(),
             stop_blocker=stop_blocker,

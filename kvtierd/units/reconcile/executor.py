@@ -172,7 +172,7 @@ class UnitExecutor:
         spec = managed.spec
         process = managed.process
         reason = managed.restart_requested
-        error_is_outdated = not managed.running or managed.failed_restart_digest != managed.spec_digest
+        error_is_outdated = not managed.running or managed.failed_restart_digest != managed.spec.digest
         if managed.failed_restart_digest and error_is_outdated:
             self._set_restart_error(managed, spec, None)
         if reason is None or process is None or managed.busy or managed.in_place_declined:

@@ -20,20 +20,6 @@ from kvtierd.units.views import UnitView
 _log = structlog.get_logger(__name__)
 
 
-class _DigestCache:
-    """Remembers the digest of the last specification, since each round asks for it many times."""
-
-    def __init__(self) -> None:
-        self._spec: UnitSpec | None = None
-        self._digest = ""
-
-    def get(self, spec: UnitSpec) -> str:
-        if spec is not self._spec:
-            self._digest = spec.digest
-            self._spec = spec
-        return self._digest
-
-
 @dataclasses.dataclass(slots=True, eq=False)
 class ManagedUnit:
     """The supervisor's mutable state for one unit.
@@ -86,13 +72,6 @@ class ManagedUnit:
     progress: StartProgress = dataclasses.field(default_factory=StartProgress)
     cached_view: tuple[object, UnitView] | None = None  # with what it was built from
     _logged_blockers: dict[str, str | None] = dataclasses.field(default_factory=dict)
-    _planned_digest: _DigestCache = dataclasses.field(default_factory=_DigestCache)
-    _started_digest: _DigestCache = dataclasses.field(default_factory=_DigestCache)
-
-    @property
-    def spec_digest(self) -> str:
-        """``spec.digest``, computed once for each specification."""
-        return self._planned_digest.get(self.spec)
 
     @property
     def running(self) -> bool:
@@ -112,7 +91,7 @@ class ManagedUnit:
     def is_starting_as_planned(self) -> bool:
         """Whether a start for the current plan has begun and has not yet made a process."""
         has_no_process_yet = self.status.state is UnitState.STARTING and not self.running
-        return has_no_process_yet and self.started_for == self.spec_digest
+        return has_no_process_yet and self.started_for == self.spec.digest
 
     @property
     def instance(self) -> str | None:
@@ -131,11 +110,10 @@ class ManagedUnit:
         process = self.process
         if started is None or started is self.spec or process is None:
             return self.spec
-        started_digest = self._started_digest.get(started)
         # ``started_spec`` is stored before a start, so it describes ``process`` only if their digests agree.
-        if started_digest != process.spec_digest:
+        if started.digest != process.spec_digest:
             return self.spec
-        differs = started_digest != self.spec_digest or started.on_failed_load != self.spec.on_failed_load
+        differs = started.digest != self.spec.digest or started.on_failed_load != self.spec.on_failed_load
         return started if differs or started.pool_guard != self.spec.pool_guard else self.spec
 
     def spec_to_probe(self) -> UnitSpec:
