@@ -16,14 +16,14 @@ from kvtierd.plan.network.filter_table import FilterRules, removal_commands, ren
 from tests.support.netns_lab import NetLab
 
 PEERS = 59
-ENGINES = 8
+ENGINE_COUNTS = (16, 64)  # on each node
 PORT = 5000
 ROUND_TRIPS = 20_000
 REPEATS = 7
 
 
-def make_rules() -> FilterRules:
-    engines = [ClosedPort(unit="engine", address="0.0.0.0", port=8000 + n) for n in range(ENGINES)]
+def make_rules(engine_count: int) -> FilterRules:
+    engines = [ClosedPort(unit="engine", address="0.0.0.0", port=8000 + n) for n in range(engine_count)]
     return FilterRules(
         ports=[ClosedPort(unit="endpoint", address="127.0.0.1", port=PORT), *engines],
         uids=[0],
@@ -56,8 +56,8 @@ def nft(commands: str) -> None:
     assert not failure, failure
 
 
-def measure() -> list[Row]:
-    rules = make_rules()
+def measure(engine_count: int) -> list[Row]:
+    rules = make_rules(engine_count)
     table = render_table("bench", rules)
     plain_seconds, filtered_seconds, install_seconds = [], [], []
     for _ in range(REPEATS):
@@ -70,6 +70,7 @@ def measure() -> list[Row]:
     render_seconds = min(seconds_of(lambda: render_table("bench", rules)) for _ in range(REPEATS))
     check_seconds = min(seconds_of(lambda: is_in_force(table)) for _ in range(REPEATS))
     return [
+        Row(f"== {engine_count} engines on each node", ""),
         Row(
             "a round trip on loopback, with the table / without",
             f"{min(filtered_seconds) / min(plain_seconds):.2f}",
@@ -83,5 +84,5 @@ def measure() -> list[Row]:
 
 if __name__ == "__main__":
     with NetLab(1) as lab:
-        rows = lab.inside(1, measure)
+        rows = lab.inside(1, lambda: [row for count in ENGINE_COUNTS for row in measure(count)])
     report_and_exit(rows)

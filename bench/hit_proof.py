@@ -1,22 +1,28 @@
 """``python -m bench.hit_proof``: how long after it is ready an engine's clients get the pool, and what ``verify`` takes.
 
 The model has 269 MB, so a guarded engine's first start does not wait for their hash.
+With ``--engines COUNT`` it measures instead what the proofs of so many reference engines cost the daemon.
 """
 
 from __future__ import annotations
 
+import argparse
 import statistics
 import time
 import tomllib
 from pathlib import Path
 
+from bench.cpu import cpu_seconds
 from bench.engine_pair import POOL_GIB, PROTOCOL, START_SECONDS
 from bench.environments import SGLANG, VLLM_ASCEND
 from bench.report import Row, report_and_exit
 from kvtierd.cli.workload.demo import CPU_SETTINGS, HUB_MODEL
+from kvtierd.control.v1 import control_pb2 as pb
 from tests.support.demo_node import kvtierctl
 from tests.support.environments import hub_model
+from tests.support.gateway_lab import TINY
 from tests.support.nodes import RealNode, merge
+from tests.support.waiting import wait_until
 
 LATER_STARTS = 2
 VERIFY_LENGTHS = (1_500, 15_000)  # in characters
@@ -66,7 +72,37 @@ def measure(title: str, environment: Path, settings: dict[str, dict[str, int]]) 
     ]
 
 
+def measure_many(count: int) -> list[Row]:
+    """Starts the engines together, so that all their proofs are due at about the same time."""
+    engines = {"ref": None} | {f"e{number}": {"plugin": "refengine", **TINY} for number in range(count)}
+
+    def list_ended_proofs() -> list[pb.HitProof]:
+        proofs = [unit.hit_proof for unit in node.status().units if unit.kind == "engine"]
+        return [proof for proof in proofs if proof.verdict not in {"", "running"}]
+
+    with RealNode({"pool": {"dram": "1GiB"}, "engine": engines}, wait=False, call_seconds=60) as node:
+        wait_until(
+            lambda: len(list_ended_proofs()) == count, START_SECONDS, node.describe, max_poll_seconds=5
+        )
+        daemon_seconds = cpu_seconds(node.daemon_pid)
+        proofs = list_ended_proofs()
+        last_ready = max(event.at for event in node.client.events() if event.kind == "ready")
+    right = sum(proof.verdict == "right" for proof in proofs)
+    return [
+        Row(f"proofs of {count} engines that are right", str(right), str(count), right == count),
+        Row(
+            "from the last engine's readiness to the last proof",
+            f"{max(p.at for p in proofs) - last_ready:.1f} s",
+        ),
+        Row("the daemon's CPU from its start until then", f"{daemon_seconds:.1f} s"),
+    ]
+
+
 def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m bench.hit_proof", description=__doc__)
+    parser.add_argument("--engines", type=int, metavar="COUNT")
+    if count := parser.parse_args().engines:
+        report_and_exit(measure_many(count))
     report_and_exit([row for title, engine in ENGINES.items() for row in measure(title, *engine)])
 
 

@@ -38,9 +38,16 @@ class LargeCluster(Cluster):
         self._peers_process: subprocess.Popen[str] | None = None
         gateway = {"nodes": ["a"], **gateway_ports()}
         self.gateway_port = gateway["port"]
-        shared = {"cluster": self._cluster_table(), "gateway": gateway, "engine": self._engine_tables()}
-        # A stand-in loads no guard, and would count as an engine without the pool.
-        self.file.write_text(to_toml(shared | {"node": {"patch_engines": False}}))
+        shared = {
+            "node": {
+                "patch_engines": False
+            },  # a stand-in loads no guard, and would count as without the pool
+            "cluster": self._cluster_table(),
+            "pool": self["a"].read_settings()["pool"],
+            "gateway": gateway,
+            "engine": self._engine_tables(),
+        }
+        self.file.write_text(to_toml(shared))
         for node in self.nodes.values():
             self._use_shared_file(node)
         for name, address in self._simulated.items():
@@ -87,7 +94,7 @@ class LargeCluster(Cluster):
         """Moves what sets the node apart into a drop-in, so that a revision can replace its main file."""
         own = node.read_settings()
         tls = own.pop("cluster")["tls"]
-        node.write_drop_in("host", merge(own, {"engine": None, "cluster": {"tls": tls}}))
+        node.write_drop_in("host", merge(own, {"engine": None, "pool": None, "cluster": {"tls": tls}}))
         node.settings.write_text(self.file.read_text())
         allow_revisions(node.settings)
 

@@ -54,8 +54,7 @@ class MasterMirror:
     async def refresh(self, network: PeerNetwork) -> None:
         master = self._cluster.master
         link = network.link(master)
-        heartbeat = HeartbeatSender(self._cluster.name, {master: link}, network.leader_cache, network.facts)
-        self._summary = (await heartbeat.ask_summaries(ASK_SECONDS))[master]
+        self._summary = (await network.heartbeat.ask_summaries(ASK_SECONDS))[master]
         assert link.facts is not None
         self._facts = link.facts
         engines = await link.forward(ForwardedCall("Engines", b""), ASK_SECONDS, waits=False)
@@ -103,6 +102,9 @@ async def serve(ca: Path, names: list[str]) -> None:
             )
             network.leadership = LeadershipState(NodeRole.FOLLOWER, 1, cluster.master)
             network.set_master_hint(cluster.master)
+            # Heartbeats among themselves would fill this process with handshakes.
+            to_master = {cluster.master: network.link(cluster.master)}
+            network.heartbeat = HeartbeatSender(cluster.name, to_master, network.leader_cache, network.facts)
             tasks.create_task(network.run())
         while await asyncio.to_thread(sys.stdin.readline):
             await mirror.refresh(network)

@@ -15,6 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
 import psutil
@@ -28,8 +29,9 @@ from bench.stand_in_engine import MODEL
 
 RUNS = 3
 SETTLE_SECONDS = 12  # the supervisor slows down after 10 quiet seconds
-REST_SECONDS = 30
+REST_SECONDS = 20
 REQUESTS = 10_000
+CLIENTS = 16
 MAX_READING_SECONDS = 1.0
 MAX_REST_SHARE = 0.05
 
@@ -77,15 +79,20 @@ def run_verb(lab: LargeCluster, node: str | None, verb: str) -> float:
     done = subprocess.run(
         argv, cwd=directory, env=environment, capture_output=True, text=True, timeout=300, check=False
     )
+    seconds = spent_seconds() - before
     # doctor's findings depend on the machine.
     if done.returncode not in ({0, 1} if verb == "doctor" else {0}):
-        raise RuntimeError(f"kvtierctl {verb} exits with {done.returncode}:\n{done.stdout}{done.stderr}")
-    return spent_seconds() - before
+        print(f"kvtierctl {verb}: ...{(done.stdout + done.stderr)[-500:]}", file=sys.stderr)
+        raise subprocess.CalledProcessError(done.returncode, argv)
+    return seconds
 
 
 def verb_row(verb: str, run: Callable[[int], float], *, only_reads: bool) -> Row:
     """Returns the median of several runs. ``run`` gets the number of the run, and returns its processor time."""
-    pairs = [(run(number), libraries_cpu_seconds()) for number in range(RUNS)]
+    try:
+        pairs = [(run(number), libraries_cpu_seconds()) for number in range(RUNS)]
+    except subprocess.CalledProcessError as error:
+        return Row(verb, f"exit {error.returncode}", "exit 0", holds=False)
     row = ratio_row(verb, pairs, "libraries")
     if not only_reads:
         return row
@@ -124,18 +131,27 @@ def rest_row(lab: LargeCluster, what: str) -> Row:
     return Row(what, f"{share:.1%} of a core", f"< {MAX_REST_SHARE:.0%}", share < MAX_REST_SHARE)
 
 
-def request_log_row(lab: LargeCluster) -> Row:
-    """Fills the gateway's log with real requests, and returns what the daemon has spent meanwhile."""
-    pid = lab["a"].daemon_pid
+def send_requests(port: int, count: int) -> None:
     body = json.dumps({"model": MODEL, "prompt": "a word", "max_tokens": 1})
-    before = cpu_seconds(pid)
-    began = time.monotonic()
-    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", lab.gateway_port, timeout=30)) as gateway:
-        for _ in range(REQUESTS):
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=30)) as gateway:
+        for _ in range(count):
             gateway.request("POST", "/v1/completions", body, {"Content-Type": "application/json"})
             response = gateway.getresponse()
             answer = response.read()
             assert response.status == 200, answer
+
+
+def request_log_row(lab: LargeCluster) -> Row:
+    """Fills the gateway's log with real requests, and returns what the daemon has spent meanwhile."""
+    pid = lab["a"].daemon_pid
+    before = cpu_seconds(pid)
+    began = time.monotonic()
+    with ThreadPoolExecutor(CLIENTS) as threads:
+        clients = [
+            threads.submit(send_requests, lab.gateway_port, REQUESTS // CLIENTS) for _ in range(CLIENTS)
+        ]
+    for client in clients:
+        client.result()
     seconds = time.monotonic() - began
     share = (cpu_seconds(pid) - before) / seconds
     return Row(f"the daemon at {REQUESTS / seconds:.0f} logged requests a second", f"{share:.1%} of a core")
