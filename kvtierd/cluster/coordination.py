@@ -20,6 +20,7 @@ import grpc
 from kvtierd import __version__
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.events import EventLog
+from kvtierd.base.frozen import computed_once
 from kvtierd.base.tasks import BackgroundTasks, sleep_to_tick, survive_errors_endless
 from kvtierd.cluster.certificates.tls import GrpcApi, PeerTls
 from kvtierd.cluster.coordinators.lease import LeaseCoordinator, elector_config
@@ -206,13 +207,7 @@ def make_node_facts(plan: NodePlan | None, settings: Settings) -> NodeFacts:
 
     Without a plan, the node's name and the pool's values stay unset.
     """
-    shared = _shared_settings(settings)
-    facts = NodeFacts(
-        "",
-        version=__version__,
-        settings_digest=_json_digest(shared),
-        shared_settings=_flatten_settings(shared),
-    )
+    facts = _facts_of_settings(settings)
     if plan is None:
         return facts
     seeds = {u.env[HASH_SEED] for u in plan.units if u.kind == "engine" and HASH_SEED in u.env}
@@ -224,6 +219,17 @@ def make_node_facts(plan: NodePlan | None, settings: Settings) -> NodeFacts:
         world_size=plan.pool.world_size,
         max_rank_bytes=plan.pool.ceilings.rank_bytes,
         protocol=plan.pool.protocol,
+    )
+
+
+@computed_once
+def _facts_of_settings(settings: Settings) -> NodeFacts:
+    shared = _shared_settings(settings)
+    return NodeFacts(
+        "",
+        version=__version__,
+        settings_digest=_json_digest(shared),
+        shared_settings=_flatten_settings(shared),
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterator
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordination import HASH_SEED
@@ -29,6 +30,7 @@ from kvtierd.pool.curve.feed import CurveFeed
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.meta_check import tls_files
 from kvtierd.pool.ssd.wear import DiskWatch
+from kvtierd.units.views import UnitView
 
 GATEWAY_SECONDS = 5.0
 DISK_SECONDS = 10.0
@@ -96,9 +98,9 @@ class NodeSources:
                 host.shares,
             )
         engines = tuple(
-            EngineFacts(e.unit, e.group, e.hash_seed)
-            for e in (sample.engine for sample in self._engine_samples())
-            if e.uses_pool
+            EngineFacts(unit.id, unit.group or "", unit.env.get(HASH_SEED))
+            for unit, _ in self._list_engines()
+            if unit.uses_pool
         )
         ranks = tuple(OwnRank(rank, unit) for rank, unit in sorted(self._link.own_ranks().items()))
         return dataclasses.replace(facts, memory=memory, ranks=ranks, engines=engines)
@@ -109,14 +111,19 @@ class NodeSources:
         """Returns the master's name, and whether this node is the master."""
         return self._node.membership.master, self._node.membership.is_master
 
+    def _list_engines(self) -> Iterator[tuple[UnitSpec, UnitView]]:
+        """Yields the running specification and the view of each planned engine that the supervisor knows."""
+        node = self._node
+        for unit in map(node.supervisor.running_spec, node.plan.units) if node.plan is not None else ():
+            view = node.view(unit.id)
+            if unit.kind == "engine" and view is not None:
+                yield unit, view
+
     def _engine_samples(self) -> list[EngineSample]:
         """Returns each planned engine's state with its last metrics, whose gaps are filled from its log."""
         node = self._node
         samples = []
-        for unit in map(node.supervisor.running_spec, node.plan.units) if node.plan is not None else ():
-            view = node.view(unit.id)
-            if unit.kind != "engine" or view is None:
-                continue
+        for unit, view in self._list_engines():
             sample = self._monitor.scraper.samples.get(unit.id)
             observation, at_seconds = (sample.observation, sample.at_seconds) if sample else (None, None)
             # The log fills gaps in the metrics.

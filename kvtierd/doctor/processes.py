@@ -137,14 +137,13 @@ def _is_orphan(process: Process, processes: Mapping[int, Process]) -> bool:
 
 def group_by_server(processes: Mapping[int, Process]) -> dict[int, tuple[Process, ...]]:
     """Maps each API server's pid to the server itself and the engine processes that descend from it."""
-    servers = [p for p in engine_processes(processes) if p.is_server]
-    return {
-        server.pid: (
-            server,
-            *(p for p in engine_processes(processes) if server in tuple(ancestors(p, processes))),
-        )
-        for server in servers
-    }
+    members = engine_processes(processes)
+    groups = {process.pid: [process] for process in members if process.is_server}
+    for process in members:
+        for ancestor in ancestors(process, processes):
+            if ancestor.pid in groups:
+                groups[ancestor.pid].append(process)
+    return {pid: tuple(group) for pid, group in groups.items()}
 
 
 def ancestors(process: Process, processes: Mapping[int, Process]) -> Iterable[Process]:

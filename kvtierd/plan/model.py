@@ -12,10 +12,11 @@ from typing import Any, Final, Literal, Self
 
 from pydantic import Field, model_validator
 
+from kvtierd.base.frozen import computed_once
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.secrets.redact import Redactor, secrets_in
 from kvtierd.plan.model_cache import PoolSupport
-from kvtierd.plan.record import Record, computed_once
+from kvtierd.plan.record import Record
 from kvtierd.plan.shares import EngineShare
 
 Series = Literal["300I-A2", "800I-A2", "A3", "A5", "emulated"]
@@ -400,9 +401,10 @@ class UnitSpec(Record):
         return self.planned_digest or hashlib.sha256(text.encode()).hexdigest()[:16]
 
     @property
-    def masked_values(self) -> set[str]:
+    @computed_once
+    def masked_values(self) -> frozenset[str]:
         """The values that are masked wherever the unit's output is shown."""
-        return {*self.hidden_values, *secrets_in((self.argv, self.env))}
+        return frozenset({*self.hidden_values, *secrets_in((self.argv, self.env))})
 
     @property
     def served_name(self) -> str:

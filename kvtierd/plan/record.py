@@ -4,15 +4,13 @@ from __future__ import annotations
 
 from typing import Any, Self
 
-from pydantic import BaseModel, ConfigDict
+from kvtierd.base.frozen import FrozenModel
 
 __all__ = ["Record"]
 
 
-class Record(BaseModel):
+class Record(FrozenModel):
     """Base of all value types: immutable, unknown fields refused."""
-
-    model_config = ConfigDict(frozen=True, extra="forbid")
 
     @classmethod
     def from_stored(cls, content: Any) -> Self:

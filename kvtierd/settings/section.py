@@ -5,8 +5,9 @@ from __future__ import annotations
 import re
 from typing import Annotated, Literal, Self
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, model_validator
+from pydantic import BeforeValidator, Field, model_validator
 
+from kvtierd.base.frozen import FrozenModel
 from kvtierd.quantities import parse_duration, parse_size
 
 Size = Annotated[int, BeforeValidator(parse_size)]
@@ -52,13 +53,11 @@ AbsolutePath = Annotated[str, BeforeValidator(_check_absolute_path)]
 UnitName = Annotated[str, BeforeValidator(_check_unit_name)]
 
 
-class Section(BaseModel):
+class Section(FrozenModel):
     """Base of all tables: immutable, unknown keys are errors.
 
     Not pydantic's strict mode: values from the environment arrive as text.
     """
-
-    model_config = ConfigDict(frozen=True, extra="forbid")
 
 
 class RunnerSettings(Section):

@@ -105,13 +105,12 @@ def queued_seconds(pid: int) -> float:
         return 0.0
 
 
-def read_tree_usage(pid: int) -> tuple[float, int]:
+def read_tree_usage(pid: int, table: Mapping[int, Stat] | None = None) -> tuple[float, int]:
     """Returns the CPU seconds and resident bytes of a process and its descendants; zeros if it has ended.
 
     Waiting for a processor counts as work: on a busy machine a process gets little of the time that it asks for.
     """
-    table = process_table()
-    tree = process_tree(pid, table)
+    tree = process_tree(pid, process_table() if table is None else table)
     seconds = sum(stat.cpu_ticks for stat in tree) / os.sysconf("SC_CLK_TCK")
     seconds += sum(queued_seconds(stat.pid) for stat in tree)
     return seconds, sum(stat.memory_pages for stat in tree) * os.sysconf("SC_PAGE_SIZE")

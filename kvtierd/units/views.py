@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any
 
@@ -93,6 +94,7 @@ def why_not_dependencies_ready(spec: UnitSpec, views: Mapping[str, UnitView]) ->
     return None
 
 
+@functools.lru_cache(maxsize=1024)
 def placeholder_spec(unit_id: str) -> UnitSpec:
     """Returns a specification without a command, for a running unit that is not in the plan (yet).
 

@@ -6,6 +6,7 @@ too much.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import json
 import re
@@ -42,7 +43,9 @@ class Redactor:
 
         The result is a copy, in which tuples have become lists. The keys of mappings are never masked.
         """
-        return cast("T", _map_strings(value, "", lambda _: MASK, self._redact_text))
+        # Many units have the same options and variables.
+        redact_text = self._redact_text if isinstance(value, str) else functools.cache(self._redact_text)
+        return cast("T", _map_strings(value, "", lambda _: MASK, redact_text))
 
     def finds_known(self, text: str) -> bool:
         """Returns whether one of the known secrets occurs in the text."""

@@ -137,10 +137,9 @@ class AdmittedParties:
             )
         self._store.update(containers=seen)
 
-    def _peer_hosts(self) -> dict[str, set[str]]:
-        hosts = allowed_engine_hosts(self._node.settings)
-        hosts.pop(self._node.name, None)
-        return hosts
+    def _peer_hosts(self) -> dict[str, frozenset[str]]:
+        hosts_by_node = allowed_engine_hosts(self._node.settings)
+        return {name: hosts for name, hosts in hosts_by_node.items() if name != self._node.name}
 
     async def _look_up_addresses(self) -> None:
         """Resolves each peer's name once, since a peer names its later addresses itself. Now and then lists ours."""

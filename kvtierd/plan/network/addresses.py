@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ipaddress
+from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
 
+from kvtierd.base.frozen import computed_once
 from kvtierd.mmc_conf.urls import is_ip_address
 from kvtierd.plan.hardware import uses_hcom
 from kvtierd.plan.model import MetaAddress, PoolPlan
@@ -165,7 +167,8 @@ def canonical_host(host: str) -> str:
     return str(ipaddress.ip_address(bare)) if is_ip_address(bare) else bare.lower()
 
 
-def allowed_engine_hosts(settings: Settings) -> dict[str, set[str]]:
+@computed_once
+def allowed_engine_hosts(settings: Settings) -> Mapping[str, frozenset[str]]:
     """Returns the addresses at which the settings allow engines, for each node that is no witness.
 
     They are the peer's own, its ``engine_addresses``, and the ``host`` of each engine that names the node, unless that
@@ -181,7 +184,7 @@ def allowed_engine_hosts(settings: Settings) -> dict[str, set[str]]:
         }
         # A peer with a loopback address runs on this host, so its engines may use loopback.
         same_host = {LOOPBACK} if is_loopback(peer.address) else set()
-        hosts_by_node[peer.name] = set(
+        hosts_by_node[peer.name] = frozenset(
             map(canonical_host, {peer.address, *configured_hosts, *same_host, *further.get(peer.name, ())})
         )
     return hosts_by_node

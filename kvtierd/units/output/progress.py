@@ -14,6 +14,7 @@ from kvtierd.base.sanitize import sanitize
 from kvtierd.units import procfs
 
 USAGE_SECONDS: Final = 5.0  # between two samples of CPU and memory usage
+TABLE_AGE_SECONDS: Final = 1.0
 BUSY_SHARE: Final = 0.1  # of one processor: an engine that only waits takes less
 GROWN_BYTES: Final = 64 << 20
 MAX_LINE_CHARS: Final = 200
@@ -38,6 +39,22 @@ def has_worked(before: tuple[float, int], after: tuple[float, int], passed_secon
     worked_seconds = after[0] - before[0]
     grown_bytes = after[1] - before[1]
     return worked_seconds >= BUSY_SHARE * passed_seconds or grown_bytes >= GROWN_BYTES
+
+
+class SharedProcessTable:
+    """Reads the host's processes once for all units that are sampled at about the same time."""
+
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._table: procfs.ProcessTable = {}
+        self._read_at = float("-inf")
+
+    async def read(self, now: float) -> procfs.ProcessTable:
+        async with self._lock:
+            if now - self._read_at >= TABLE_AGE_SECONDS:
+                self._table = await asyncio.to_thread(procfs.process_table)
+                self._read_at = now
+            return self._table
 
 
 class StartProgress:
@@ -67,13 +84,13 @@ class StartProgress:
             self.line = line
             self.at = now
 
-    async def sample_usage(self, pid: int, now: float) -> None:
+    async def sample_usage(self, pid: int, now: float, processes: SharedProcessTable) -> None:
         """Samples the CPU and memory usage of a process tree at intervals, and records progress if ``has_worked``."""
         since = now - self._usage_at
         if since < USAGE_SECONDS:
             return
         before = self._usage
         self._usage_at = now
-        self._usage = await asyncio.to_thread(procfs.read_tree_usage, pid)
+        self._usage = await asyncio.to_thread(procfs.read_tree_usage, pid, await processes.read(now))
         if before is not None and has_worked(before, self._usage, since):
             self.at = now

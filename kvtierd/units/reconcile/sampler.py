@@ -15,6 +15,7 @@ from kvtierd.plan.model import UnitSpec
 from kvtierd.units.backend import UnitBackend, UnitProcess
 from kvtierd.units.crash.diagnosis import START_LINES
 from kvtierd.units.output.client_text import without_client_text
+from kvtierd.units.output.progress import SharedProcessTable
 from kvtierd.units.ownership.ports import RunningUnits
 from kvtierd.units.reconcile.container_watch import ContainerWatch
 from kvtierd.units.reconcile.managed_unit import ManagedUnit
@@ -55,6 +56,7 @@ class UnitSampler:
         self._should_run = should_run
         self._running_units = running_units
         self._explain_crash = explain_crash
+        self._processes = SharedProcessTable()
 
     async def sample(self, managed: ManagedUnit) -> None:
         """Stores the unit's run, output and, while it is down, port conflict. An error becomes a problem of the unit."""
@@ -134,7 +136,7 @@ class UnitSampler:
         if process.running and managed.status.state is UnitState.STARTING:
             # A container's processes are docker's children, not those of the unit's wrapper.
             container_pid = managed.container.first_pid() if managed.container else None
-            await managed.progress.sample_usage(container_pid or process.pid, self._clock())
+            await managed.progress.sample_usage(container_pid or process.pid, self._clock(), self._processes)
 
     async def refresh_last_lines(self, managed: ManagedUnit) -> None:
         """Reads the unit's last lines from the backend into ``managed.last_lines``, redacted."""

@@ -16,6 +16,7 @@ from kvtierd.units.views import (
 
 # "prepare" and "loaded" say which files are being read before and after an engine's start.
 _OVERRIDING_SOURCES = ("backend", "container", "prepare", "loaded")
+_CACHED_STATES = frozenset({UnitState.STARTING, UnitState.READY})
 
 
 class ViewBuilder:
@@ -27,10 +28,10 @@ class ViewBuilder:
         self._clock = clock
 
     def view(self, managed: ManagedUnit) -> UnitView:
-        """Returns the unit's view. The view of a ready unit without problems is cached until an input changes."""
-        if managed.status.state is not UnitState.READY or self._problems.for_unit(managed.spec.id):
+        """Returns the unit's view. That of a starting or ready unit without problems is kept until an input changes."""
+        if managed.status.state not in _CACHED_STATES or self._problems.for_unit(managed.spec.id):
             return self._build_view(managed)
-        # Whatever ``_build_view`` shows of a ready unit must be listed here, or its changes would not be seen.
+        # Whatever ``_build_view`` shows of such a unit must be listed here, or its changes would not be seen.
         inputs = (
             managed.spec,
             managed.status,

@@ -4,6 +4,7 @@ import json
 import shlex
 import string
 import time
+from unittest import mock
 from urllib.parse import quote
 
 import pytest
@@ -258,3 +259,10 @@ def test_an_index_finds_each_secret_that_a_redactor_would_mask(text, found):
     secrets = {"s3cret", "s3cret-and-more", "cret-and", "pin", 'say "sesame"', "redis://bob:hunter22@db", " "}
     assert SecretIndex(secrets).find_in(text) == found
     assert {secret for secret in secrets if Redactor([secret]).finds_known(text)} == found
+
+
+def test_a_text_that_many_units_have_is_searched_once():
+    units = [{"argv": ["--url", "http://me:hunter2@host"]}] * 64
+    with mock.patch("kvtierd.base.secrets.redact.mask_named_values", side_effect=str) as search:
+        assert Redactor()(units) == [{"argv": ["--url", "http://me:***@host"]}] * 64
+    assert search.call_count == 2

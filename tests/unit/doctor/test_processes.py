@@ -1,10 +1,17 @@
 """Engines and their workers in a made-up /proc."""
 
 import os
+from unittest import mock
 
 import pytest
 
-from kvtierd.doctor.processes import engine_processes, find_orphaned_workers, group_by_server, read_processes
+from kvtierd.doctor.processes import (
+    ancestors,
+    engine_processes,
+    find_orphaned_workers,
+    group_by_server,
+    read_processes,
+)
 from kvtierd.host.view import HostView
 from tests.unit.doctor.fake_host import examined, written
 from tests.unit.doctor.sample_processes import SERVE, process
@@ -63,6 +70,19 @@ def test_process_1_of_a_container_may_be_the_server_itself(tmp_path):
     table = read_processes(HostView(tmp_path))
     assert find_orphaned_workers(table) == ()
     assert [p.pid for p in group_by_server(table)[1]] == [1, 20]
+
+
+def test_many_servers_get_their_workers_with_one_walk_for_each_process(tmp_path):
+    for pid in range(10, 50, 2):
+        process(tmp_path, pid, 1, "vllm", *SERVE)
+        process(tmp_path, pid + 1, pid, "VLLM::EngineCor", "VLLM::EngineCore")
+    table = read_processes(HostView(tmp_path))
+    with mock.patch("kvtierd.doctor.processes.ancestors", wraps=ancestors) as walk:
+        groups = group_by_server(table)
+    assert [[p.pid for p in group] for group in groups.values()] == [
+        [pid, pid + 1] for pid in range(10, 50, 2)
+    ]
+    assert walk.call_count == len(table)
 
 
 def test_a_workers_parent_that_is_a_subreaper_is_nobody(tmp_path):

@@ -15,7 +15,7 @@ from kvtierd.host import containers
 from kvtierd.plan.model import UnitSpec
 from kvtierd.units import procfs
 from kvtierd.units.backend import UnitBackend, UnitProcess
-from kvtierd.units.output.progress import GROWN_BYTES, StartProgress, informative_line
+from kvtierd.units.output.progress import GROWN_BYTES, SharedProcessTable, StartProgress, informative_line
 from kvtierd.units.reconcile.container_watch import ContainerWatch
 from kvtierd.units.reconcile.managed_unit import ManagedUnit
 from kvtierd.units.reconcile.problems import UnitProblems
@@ -50,12 +50,12 @@ def test_only_new_words_are_progress_and_a_new_run_begins_anew() -> None:
 
 async def test_processor_time_and_memory_are_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     used = iter([(1.0, 0), (1.1, 0), (3.1, 0), (3.1, GROWN_BYTES), (3.1, GROWN_BYTES)])
-    monkeypatch.setattr(procfs, "read_tree_usage", lambda pid: next(used))
+    monkeypatch.setattr(procfs, "read_tree_usage", lambda pid, table: next(used))
     progress = StartProgress()
     progress.record_output("run-1", [], 0.0)
     seen = []
     for now in (4.0, 10.0, 20.0, 30.0, 40.0, 50.0):
-        await progress.sample_usage(1, now)
+        await progress.sample_usage(1, now, SharedProcessTable())
         seen.append(progress.at)
     never = float("-inf")
     assert seen == [never, never, never, 30.0, 40.0, 40.0]
@@ -85,7 +85,7 @@ async def test_waiting_for_a_processor_is_progress(monkeypatch: pytest.MonkeyPat
     seen = []
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as starved:
         for now in (10.0, 20.0, 30.0):
-            await progress.sample_usage(starved.pid, now)
+            await progress.sample_usage(starved.pid, now, SharedProcessTable())
             seen.append(progress.at)
     assert seen == [float("-inf"), float("-inf"), 30.0]
 
@@ -127,3 +127,15 @@ async def test_the_work_of_a_silent_container_is_progress(monkeypatch, is_contai
         now_seconds = 200.0
         await sampler.sample(managed)
     assert managed.progress.at == (200.0 if is_container_known else float("-inf"))
+
+
+async def test_units_that_start_together_share_one_look_at_the_processes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    process_table = mock.Mock(return_value={})
+    monkeypatch.setattr(procfs, "process_table", process_table)
+    processes = SharedProcessTable()
+    units = [StartProgress() for _ in range(8)]
+    for now in (10.0, 20.0):
+        await asyncio.gather(*(unit.sample_usage(1, now, processes) for unit in units))
+    assert process_table.call_count == 2

@@ -34,7 +34,7 @@ IDS = itertools.count(1)
 @pytest.fixture(autouse=True)
 def idle(monkeypatch: pytest.MonkeyPatch) -> None:
     """The processes here have made-up ids: what really runs under them is nobody's progress."""
-    monkeypatch.setattr(procfs, "read_tree_usage", lambda pid: (0.0, 0))
+    monkeypatch.setattr(procfs, "process_table", dict)
 
 
 class FakeBackend:
@@ -800,6 +800,17 @@ async def test_loading_units_share_one_pass_for_each_interval_and_a_first_answer
     assert await run_passes(1) == 0
     await world.supervisor.step(world.plan)
     assert set(world.supervisor.states()) == {UnitState.READY}
+
+
+async def test_a_starting_unit_keeps_its_view_until_it_changes(make_world: Callable[..., World]) -> None:
+    check = mock.AsyncMock(return_value="loading")
+    world = make_world(extra_checks={"engine": check})
+    world.plan = [spec()]
+    await world.steps()
+    assert world.view() is world.view()
+    check.return_value = "warming up"
+    await world.steps(after=1)
+    assert (world.view().state, world.view().reason) == (UnitState.STARTING, "warming up")
 
 
 async def test_a_ready_unit_is_probed_less_often(make_world: Callable[..., World]) -> None:

@@ -1,0 +1,39 @@
+"""The base class of immutable models, and a way to remember what is derived from one."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import TypeVar
+
+from pydantic import BaseModel, ConfigDict
+
+
+class FrozenModel(BaseModel):
+    """Immutable, and refuses unknown fields."""
+
+    # The results of ``computed_once``. pydantic leaves a slot out of copies and comparisons, unlike ``__dict__``.
+    __slots__ = ("_computed",)
+
+    model_config = ConfigDict(frozen=True, extra="forbid")
+
+
+M = TypeVar("M", bound=FrozenModel)
+T = TypeVar("T")
+
+
+def computed_once(function: Callable[[M], T]) -> Callable[[M], T]:
+    """Makes a model remember the function's result, which callers must not change. A copy computes its own."""
+
+    @functools.wraps(function)
+    def recall(model: M) -> T:
+        try:
+            computed: dict[object, T] = object.__getattribute__(model, "_computed")
+        except AttributeError:
+            computed = {}
+            object.__setattr__(model, "_computed", computed)
+        if function not in computed:
+            computed[function] = function(model)
+        return computed[function]
+
+    return recall
