@@ -1,16 +1,20 @@
 """``python -m bench.verbs [engines|nodes]``: kvtierctl's verbs and the daemon at rest, in a cluster at full size.
 
-A verb's figure is the processor time of kvtierctl and of the real daemons together, with their subprocesses.
+A verb's figure is the processor time of kvtierctl and of the real daemons together, with their subprocesses,
+less what the daemons take at rest in that time.
 """
 
 from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
 import http.client
+import itertools
 import json
 import os
 import signal
+import statistics
 import subprocess
 import sys
 import time
@@ -62,7 +66,7 @@ READING_VERBS = (
 )
 
 
-def run_verb(lab: LargeCluster, node: str | None, verb: str) -> float:
+def run_verb(lab: LargeCluster, rest_share: float, node: str | None, verb: str) -> float:
     """Runs a verb on a node, or in the CA's directory for ``None``, and returns its processor time."""
 
     def spent_seconds() -> float:
@@ -76,10 +80,11 @@ def run_verb(lab: LargeCluster, node: str | None, verb: str) -> float:
     directory = lab[node].directory if node else lab.ca
     environment = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}
     before = spent_seconds()
+    began = time.monotonic()
     done = subprocess.run(
         argv, cwd=directory, env=environment, capture_output=True, text=True, timeout=300, check=False
     )
-    seconds = spent_seconds() - before
+    seconds = spent_seconds() - before - rest_share * (time.monotonic() - began)
     # doctor's findings depend on the machine.
     if done.returncode not in ({0, 1} if verb == "doctor" else {0}):
         print(f"kvtierctl {verb}: ...{(done.stdout + done.stderr)[-500:]}", file=sys.stderr)
@@ -87,47 +92,47 @@ def run_verb(lab: LargeCluster, node: str | None, verb: str) -> float:
     return seconds
 
 
-def verb_row(verb: str, run: Callable[[int], float], *, only_reads: bool) -> Row:
-    """Returns the median of several runs. ``run`` gets the number of the run, and returns its processor time."""
+def verb_row(verb: str, run: Callable[[], float], *, only_reads: bool) -> Row:
+    """Returns the median of several runs. ``run`` returns its processor time."""
     try:
-        pairs = [(run(number), libraries_cpu_seconds()) for number in range(RUNS)]
+        pairs = [(run(), libraries_cpu_seconds()) for _ in range(RUNS)]
     except subprocess.CalledProcessError as error:
         return Row(verb, f"exit {error.returncode}", "exit 0", holds=False)
     row = ratio_row(verb, pairs, "libraries")
     if not only_reads:
         return row
-    seconds = sorted(own for own, _ in pairs)[RUNS // 2]
+    seconds = statistics.median(own for own, _ in pairs)
     return Row(row.what, row.measured, f"< {MAX_READING_SECONDS:g} s", seconds < MAX_READING_SECONDS)
 
 
-def verb_rows(lab: LargeCluster) -> Iterator[Row]:
-    def apply_change(number: int, options: str) -> float:
+def verb_rows(lab: LargeCluster, rest_share: float) -> Iterator[Row]:
+    run = functools.partial(run_verb, lab, rest_share)
+    numbers = itertools.count(10)
+
+    def write_bundle() -> float:
+        return run("a", f"support-bundle --output {next(numbers)}.tar.gz")
+
+    def apply_change(options: str) -> float:
         """Applies a change that restarts no unit, so that only the revision's own way is timed."""
-        lab.edit({"policy": {"actions_per_hour": 10 + number}})
-        return run_verb(lab, None, f"apply --cluster {options}")
+        lab.edit({"policy": {"actions_per_hour": next(numbers)}})
+        return run(None, f"apply --cluster {options}")
 
     for node, verb in READING_VERBS:
-        yield verb_row(verb, lambda _, node=node, verb=verb: run_verb(lab, node, verb), only_reads=True)  # type: ignore[misc]
-    yield verb_row(
-        "support-bundle",
-        lambda n: run_verb(lab, "a", f"support-bundle --output {n}.tar.gz"),
-        only_reads=False,
-    )
-    yield verb_row("apply --cluster --dry-run", lambda n: apply_change(n, "--dry-run"), only_reads=True)
-    yield verb_row("apply --cluster --wait", lambda n: apply_change(n, "--wait --window 0"), only_reads=False)
+        yield verb_row(verb, functools.partial(run, node, verb), only_reads=True)
+    yield verb_row("support-bundle", write_bundle, only_reads=False)
+    yield verb_row("apply --cluster --dry-run", lambda: apply_change("--dry-run"), only_reads=True)
+    yield verb_row("apply --cluster --wait", lambda: apply_change("--wait --window 0"), only_reads=False)
 
 
-def measure_daemon_share(lab: LargeCluster) -> float:
-    """Returns the share of a core that the master's daemon takes while nobody asks it."""
-    pid = lab["a"].daemon_pid
+def measure_daemon_shares(lab: LargeCluster) -> dict[str, float]:
+    """Returns the share of a core that each real daemon takes while nobody asks it."""
     time.sleep(SETTLE_SECONDS)
-    before = cpu_seconds(pid)
+    before = {name: cpu_seconds(node.daemon_pid) for name, node in lab.nodes.items()}
     time.sleep(REST_SECONDS)
-    return (cpu_seconds(pid) - before) / REST_SECONDS
+    return {name: (cpu_seconds(lab[name].daemon_pid) - before[name]) / REST_SECONDS for name in before}
 
 
-def rest_row(lab: LargeCluster, what: str) -> Row:
-    share = measure_daemon_share(lab)
+def rest_row(what: str, share: float) -> Row:
     return Row(what, f"{share:.1%} of a core", f"< {MAX_REST_SHARE:.0%}", share < MAX_REST_SHARE)
 
 
@@ -161,12 +166,13 @@ def measure(size: ClusterSize) -> Iterator[Row]:
     yield Row(f"== {size.nodes} nodes, {size.engines} engines on the master", "")
     with LargeCluster(engines=size.engines, nodes=size.nodes) as lab:
         lab.wait_for_engines("starting")
-        yield Row("the daemon while the engines load", f"{measure_daemon_share(lab):.1%} of a core")
+        yield Row("the daemon while the engines load", f"{measure_daemon_shares(lab)['a']:.1%} of a core")
         lab.finish_loading()
-        yield rest_row(lab, "the daemon at rest")
+        rest_shares = measure_daemon_shares(lab)
+        yield rest_row("the daemon at rest", rest_shares["a"])
         yield request_log_row(lab)
-        yield from verb_rows(lab)
-        yield rest_row(lab, "the daemon at rest with a revision")
+        yield from verb_rows(lab, sum(rest_shares.values()))
+        yield rest_row("the daemon at rest with a revision", measure_daemon_shares(lab)["a"])
 
 
 def main() -> None:
