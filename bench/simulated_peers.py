@@ -29,7 +29,7 @@ from kvtierd.revisions.signature import verify_revision
 from kvtierd.settings.cluster import ClusterSettings
 from tests.support.nodes import from_toml
 
-ASK_SECONDS = 30.0
+ASK_SECONDS = 60.0
 
 
 class MasterMirror:
@@ -54,7 +54,10 @@ class MasterMirror:
     async def refresh(self, network: PeerNetwork) -> None:
         master = self._cluster.master
         link = network.link(master)
-        self._summary = (await network.heartbeat.ask_summaries(ASK_SECONDS))[master]
+        async with asyncio.timeout(ASK_SECONDS):
+            while master not in (summaries := await network.heartbeat.ask_summaries(ASK_SECONDS)):
+                await asyncio.sleep(1)  # a busy machine misses a heartbeat's deadline
+        self._summary = summaries[master]
         assert link.facts is not None
         self._facts = link.facts
         engines = await link.forward(ForwardedCall("Engines", b""), ASK_SECONDS, waits=False)
