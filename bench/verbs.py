@@ -1,7 +1,6 @@
 """``python -m bench.verbs [engines|nodes]``: kvtierctl's verbs and the daemon at rest, in a cluster at full size.
 
-A verb's figure is the processor time of kvtierctl and of the real daemons together, with their subprocesses,
-less what the daemons take at rest in that time.
+A verb's figure is the processor time of kvtierctl and of the real daemons together, with their subprocesses.
 """
 
 from __future__ import annotations
@@ -66,7 +65,7 @@ READING_VERBS = (
 )
 
 
-def run_verb(lab: LargeCluster, rest_share: float, node: str | None, verb: str) -> float:
+def run_verb(lab: LargeCluster, node: str | None, verb: str) -> float:
     """Runs a verb on a node, or in the CA's directory for ``None``, and returns its processor time."""
 
     def spent_seconds() -> float:
@@ -80,11 +79,10 @@ def run_verb(lab: LargeCluster, rest_share: float, node: str | None, verb: str) 
     directory = lab[node].directory if node else lab.ca
     environment = os.environ | {"PYTHONDONTWRITEBYTECODE": ""}
     before = spent_seconds()
-    began = time.monotonic()
     done = subprocess.run(
         argv, cwd=directory, env=environment, capture_output=True, text=True, timeout=300, check=False
     )
-    seconds = spent_seconds() - before - rest_share * (time.monotonic() - began)
+    seconds = spent_seconds() - before
     # doctor's findings depend on the machine.
     if done.returncode not in ({0, 1} if verb == "doctor" else {0}):
         print(f"kvtierctl {verb}: ...{(done.stdout + done.stderr)[-500:]}", file=sys.stderr)
@@ -105,8 +103,8 @@ def verb_row(verb: str, run: Callable[[], float], *, only_reads: bool) -> Row:
     return Row(row.what, row.measured, f"< {MAX_READING_SECONDS:g} s", seconds < MAX_READING_SECONDS)
 
 
-def verb_rows(lab: LargeCluster, rest_share: float) -> Iterator[Row]:
-    run = functools.partial(run_verb, lab, rest_share)
+def verb_rows(lab: LargeCluster) -> Iterator[Row]:
+    run = functools.partial(run_verb, lab)
     numbers = itertools.count(10)
 
     def write_bundle() -> float:
@@ -124,12 +122,13 @@ def verb_rows(lab: LargeCluster, rest_share: float) -> Iterator[Row]:
     yield verb_row("apply --cluster --wait", lambda: apply_change("--wait --window 0"), only_reads=False)
 
 
-def measure_daemon_shares(lab: LargeCluster) -> dict[str, float]:
-    """Returns the share of a core that each real daemon takes while nobody asks it."""
+def measure_daemon_share(lab: LargeCluster) -> float:
+    """Returns the share of a core that the master's daemon takes while nobody asks it."""
+    pid = lab["a"].daemon_pid
     time.sleep(SETTLE_SECONDS)
-    before = {name: cpu_seconds(node.daemon_pid) for name, node in lab.nodes.items()}
+    before = cpu_seconds(pid)
     time.sleep(REST_SECONDS)
-    return {name: (cpu_seconds(lab[name].daemon_pid) - before[name]) / REST_SECONDS for name in before}
+    return (cpu_seconds(pid) - before) / REST_SECONDS
 
 
 def rest_row(what: str, share: float) -> Row:
@@ -166,13 +165,12 @@ def measure(size: ClusterSize) -> Iterator[Row]:
     yield Row(f"== {size.nodes} nodes, {size.engines} engines on the master", "")
     with LargeCluster(engines=size.engines, nodes=size.nodes) as lab:
         lab.wait_for_engines("starting")
-        yield Row("the daemon while the engines load", f"{measure_daemon_shares(lab)['a']:.1%} of a core")
+        yield Row("the daemon while the engines load", f"{measure_daemon_share(lab):.1%} of a core")
         lab.finish_loading()
-        rest_shares = measure_daemon_shares(lab)
-        yield rest_row("the daemon at rest", rest_shares["a"])
+        yield rest_row("the daemon at rest", measure_daemon_share(lab))
         yield request_log_row(lab)
-        yield from verb_rows(lab, sum(rest_shares.values()))
-        yield rest_row("the daemon at rest with a revision", measure_daemon_shares(lab)["a"])
+        yield from verb_rows(lab)
+        yield rest_row("the daemon at rest with a revision", measure_daemon_share(lab))
 
 
 def main() -> None:
