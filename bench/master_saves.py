@@ -40,6 +40,7 @@ BLOCKS_A_PROVIDER = 300
 KEYS_A_CALL = (16, 128)
 KEYS_PER_SECOND = 4000  # what two cores carry, with the providers and the MetaService
 WRITERS = 32
+WARM_UP_SECONDS = 5.0  # for several evictions
 ROUNDS = 5
 ROUND_SECONDS = 4.0  # a tenth of the pool, which is what one eviction frees
 FLUSH_SECONDS = 0.5  # the MetaService tells the providers their keys every 0.2 s
@@ -134,7 +135,7 @@ async def start_master(setup: Setup, directory: Path, stack: contextlib.AsyncExi
     await crowd.join(("127.0.0.1", peer_port), CLUSTER, lambda rank: f"host-{rank // PROVIDERS_A_HOST}")
     await _wait_until_saves_pass(control)
     master = Master(crowd, endpoint.pid, meta.pid)
-    await measure(master, KEYS_A_CALL[0])  # until the first eviction
+    await crowd.save(WARM_UP_SECONDS, keys_per_second=4 * KEYS_PER_SECOND, keys_a_call=128, writers=WRITERS)
     assert (await control.status())["gate"]["on"] == setup.has_gate
     return master
 

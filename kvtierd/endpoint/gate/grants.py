@@ -22,7 +22,6 @@ from kvtierd.memcache.key_lists import PLACE, READABLE, SSD, STATE_AT, MemoryGra
 # With two ticks, their sum stays below ``LinkTimes.silence``, after which the writer's lookups would miss too.
 REMOVAL_WAIT_SECONDS = 0.2
 RECORD_WAIT_SECONDS = 0.45
-MAX_RANGES = 4_000_000  # in all ledgers; further keys are served, but get into no list
 
 
 @dataclasses.dataclass(slots=True)
@@ -31,7 +30,7 @@ class GateCounters:
 
     replayed_keys: int = 0
     discarded_keys: int = 0  # of those
-    unguarded_keys: int = 0  # granted beyond ``MAX_RANGES``
+    unguarded_keys: int = 0  # granted beyond the budget of ranges
     held_saves: int = 0
     refused_saves: int = 0  # calls, in whole or in part
 
@@ -61,13 +60,11 @@ class GrantQueue:
     """The grants that wait for providers to remove old keys. ``providers`` is by rank, and belongs to the gate."""
 
     def __init__(
-        self, providers: Mapping[int, Provider], outbox: FrameOutbox, counters: GateCounters, max_ranges: int
+        self, providers: Mapping[int, Provider], outbox: FrameOutbox, counters: GateCounters
     ) -> None:
         self._providers = providers
         self._outbox = outbox
         self._counters = counters
-        self._max_ranges = max_ranges
-        self._room = max_ranges  # for further ranges; ``tick`` counts it anew
         # For each provider, oldest first: the grants that wait for it, with how many debts it must have paid.
         self._waiting: dict[Provider, list[tuple[PendingGrant, int]]] = {}
 
@@ -76,7 +73,7 @@ class GrantQueue:
 
         The grant loses the memory of providers that are absent or were mounted after ``asked_at``, and a save also that
         of paused providers. Places on an SSD, and a save's keys that are readable already, get no claim. Beyond
-        ``max_ranges``, the old claims end and no new ones are made.
+        the budget of ranges, the old claims end and no new ones are made.
         """
         owners: dict[int, Provider | None] = {}
         is_save = grant.is_save
@@ -90,10 +87,8 @@ class GrantQueue:
             # A layer-wise save of a key that exists gets that key's place. It writes the bytes that are there already.
             if provider is None or (entry[STATE_AT] == READABLE and is_save):
                 continue
-            may_grow = self._room > 0
-            if provider.ledger.claim(address, size_bytes, entry, memory.operation, may_grow=may_grow):
-                self._room -= 1
-                self._counters.unguarded_keys += not may_grow
+            if not provider.ledger.claim(address, size_bytes, entry, memory.operation):
+                self._counters.unguarded_keys += 1
         grant.owners = [provider for provider in owners.values() if provider is not None]
         self.hold(grant, grant.owners, now)
 
@@ -156,8 +151,6 @@ class GrantQueue:
 
         ``behind_seconds``: for how long the gate's thread has been full since the last call.
         """
-        range_count = sum([provider.ledger.range_count for provider in self._providers.values()])
-        self._room = self._max_ranges - range_count
         for provider, waiting in list(self._waiting.items()):
             oldest, _ = waiting[0]
             if provider.outdated_since is not None:

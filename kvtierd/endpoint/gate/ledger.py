@@ -10,7 +10,7 @@ import collections
 import itertools
 from collections.abc import Iterable, Sequence
 
-from kvtierd.endpoint.gate.ranges import RangeTable, is_vacant
+from kvtierd.endpoint.gate.ranges import RangeBudget, RangeTable, is_vacant
 from kvtierd.memcache.framing import BLOB_BYTES
 from kvtierd.memcache.key_lists import (
     PLACE,
@@ -48,11 +48,11 @@ class ClaimLedger:
         "paid_debts",
     )
 
-    def __init__(self) -> None:
+    def __init__(self, budget: RangeBudget) -> None:
         self.debts: collections.deque[Entry] = collections.deque()
         self.paid_debts = 0  # how many debts the provider has confirmed
         self.claim_count = 0
-        self._ranges = RangeTable()
+        self._ranges = RangeTable(budget)
         # A claim's address is first in both ``_writing`` and ``_unlisted``, then only in the second, then in neither.
         self._writing: dict[int, list[int]] = {}  # with the operations; any one of them completes the block
         self._unlisted: set[int] = set()
@@ -63,11 +63,6 @@ class ClaimLedger:
         self.adding: list[Entry] = []
         self._removing: set[int] = set()
         self._paying = 0
-
-    @property
-    def range_count(self) -> int:
-        """The claims and the vacant ranges, which is what the ledger's memory grows with."""
-        return len(self._ranges.occupants)
 
     # -- claims
 
@@ -86,10 +81,10 @@ class ClaimLedger:
             self.claim_count += 1
         return True
 
-    def claim(self, address: int, size_bytes: int, entry: Entry, operation: int, *, may_grow: bool) -> int:
+    def claim(self, address: int, size_bytes: int, entry: Entry, operation: int) -> bool:
         """Claims the range for a new write, and ends older claims there. A second writer of an open block joins the first.
 
-        Returns how many new ranges that takes, 0 or 1. If it takes one without ``may_grow``, no claim is made.
+        Returns false, with no claim made, if that needs a new range and the budget has no room.
         """
         occupants = self._ranges.occupants
         occupant = occupants.get(address, b"")
@@ -97,15 +92,15 @@ class ClaimLedger:
         if not fits_exactly:
             for start in self._ranges.find_overlapping(address, size_bytes):
                 self._end_claim(start, self._ranges.pop(start))
-            if not may_grow:
-                return 1
+            if self._ranges.budget.room <= 0:
+                return False
             self._ranges.add(address, size_bytes, entry)
         elif len(occupant) == SIZE_FIELD_BYTES:  # vacant, as usual
             occupants[address] = entry
         elif address in self._writing and is_same_block(occupant, entry):
             self._writing[address].append(operation)
             self._addresses_of_writes[key_of(entry)] = address
-            return 0
+            return True
         else:
             self._end_claim(address, occupant)
             occupants[address] = entry
@@ -113,7 +108,7 @@ class ClaimLedger:
         self._unlisted.add(address)
         self._writing[address] = [operation]
         self._addresses_of_writes[entry[BLOB_BYTES:]] = address
-        return 0 if fits_exactly else 1
+        return True
 
     def _end_claim(self, address: int, occupant: bytes) -> None:
         """Ends the claim of a range, if it has one. It becomes a debt if it may be listed; its writes are overtaken."""
@@ -131,7 +126,11 @@ class ClaimLedger:
     def vacate_all(self) -> None:
         """Turns all claims into debts, which the provider must remove from its list, and forgets open writes."""
         self.debts.extend(self._ranges.entries())
-        self._ranges = RangeTable()
+        self.forget_claims()
+
+    def forget_claims(self) -> None:
+        """Forgets all claims and open writes, and gives their ranges back to the budget."""
+        self._ranges.clear()
         self.claim_count = 0
         for collection in (self._writing, self._unlisted, self._addresses_of_writes, self._removing):
             collection.clear()

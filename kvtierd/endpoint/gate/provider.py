@@ -10,6 +10,7 @@ from collections.abc import Hashable, Sequence
 from kvtierd.endpoint.gate.ledger import ClaimLedger
 from kvtierd.endpoint.gate.list_status import ListStatus, encode_notice
 from kvtierd.endpoint.gate.outbox import FrameOutbox
+from kvtierd.endpoint.gate.ranges import RangeBudget
 from kvtierd.memcache import framing, key_lists
 from kvtierd.memcache.framing import Frame, Opcode
 from kvtierd.memcache.key_lists import REMOVE, Entry
@@ -54,10 +55,12 @@ class Provider:
         is_known_outdated: Its endpoint has confirmed that record, so no later gate will take the list.
     """
 
-    def __init__(self, link: Hashable, rank: int, outbox: FrameOutbox, *, takes_notices: bool) -> None:
+    def __init__(
+        self, link: Hashable, rank: int, outbox: FrameOutbox, budget: RangeBudget, *, takes_notices: bool
+    ) -> None:
         self.link = link
         self.rank = rank
-        self.ledger = ClaimLedger()
+        self.ledger = ClaimLedger(budget)
         self.mounted_at = math.inf
         self.is_paused = False
         self.is_guarded = False

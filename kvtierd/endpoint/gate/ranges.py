@@ -4,12 +4,20 @@ from __future__ import annotations
 
 import bisect
 import collections
+import dataclasses
 from collections.abc import Iterator
 
 from kvtierd.memcache.key_lists import SIZE_FIELD_BYTES, Entry
 
 # The addresses are kept sorted within each region. In one list of a million, an insertion would move megabytes.
 REGION_BYTES = 32 * 1024 * 1024
+
+
+@dataclasses.dataclass(slots=True)
+class RangeBudget:
+    """How many more ranges the tables that share it may have. A replay can overdraw it."""
+
+    room: int
 
 
 def is_vacant(occupant: bytes) -> bool:
@@ -26,9 +34,10 @@ class RangeTable:
             and replace an occupant by one of the same size.
     """
 
-    __slots__ = ("_largest_bytes", "_regions", "occupants")
+    __slots__ = ("_largest_bytes", "_regions", "budget", "occupants")
 
-    def __init__(self) -> None:
+    def __init__(self, budget: RangeBudget) -> None:
+        self.budget = budget
         self.occupants: dict[int, bytes] = {}
         self._regions: collections.defaultdict[int, list[int]] = collections.defaultdict(list)
         self._largest_bytes = 0
@@ -38,6 +47,7 @@ class RangeTable:
 
     def add(self, address: int, size_bytes: int, entry: Entry) -> None:
         """Adds the entry's range. The caller must ensure that no range overlaps it."""
+        self.budget.room -= 1
         self.occupants[address] = entry
         bisect.insort(self._regions[address // REGION_BYTES], address)
         self._largest_bytes = max(self._largest_bytes, size_bytes)
@@ -46,7 +56,13 @@ class RangeTable:
         """Removes the range, and returns its occupant."""
         addresses = self._regions[address // REGION_BYTES]
         del addresses[bisect.bisect_left(addresses, address)]
+        self.budget.room += 1
         return self.occupants.pop(address)
+
+    def clear(self) -> None:
+        self.budget.room += len(self.occupants)
+        self.occupants.clear()
+        self._regions.clear()
 
     def find_overlapping(self, address: int, size_bytes: int) -> list[int]:
         """Returns the addresses of the ranges that share a byte with this one, highest first."""

@@ -18,20 +18,24 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import math
 from collections.abc import Hashable
 from typing import Any
 
-from kvtierd.endpoint.gate.grants import MAX_RANGES, GateCounters, GrantQueue, PendingGrant
+from kvtierd.endpoint.gate.grants import GateCounters, GrantQueue, PendingGrant
 from kvtierd.endpoint.gate.list_status import NOTICE_OPCODE, ListStatus, read_label, with_label
 from kvtierd.endpoint.gate.lost_leases import LostLeases
 from kvtierd.endpoint.gate.outbox import CLIENT, FrameOutbox, Side
 from kvtierd.endpoint.gate.provider import Provider
+from kvtierd.endpoint.gate.ranges import RangeBudget
 from kvtierd.memcache import framing, key_lists
 from kvtierd.memcache.framing import COPY_OPCODES, WRITE_OPCODES, Frame, FramingError, Opcode
 from kvtierd.memcache.key_lists import PLACE, MemoryGrant
 
 # The MetaService grants loads from a provider's memory for so long after its link has ended.
 UNMOUNT_SECONDS = 0.3
+MAX_RANGES = 4_000_000  # in all ledgers; further keys are served, but get into no list
+SWEEP_SECONDS = 0.5  # between two looks at all providers, for changes that are overdue or to be repeated
 _REPLICATE = int(Opcode.REPLICATE)
 _BATCH_UPDATE = int(Opcode.BATCH_UPDATE)
 
@@ -68,7 +72,9 @@ class ReuseGate:
         self.lost_leases = LostLeases()
         self._links: collections.defaultdict[Hashable, _GatedLink] = collections.defaultdict(_GatedLink)
         self._providers: dict[int, Provider] = {}  # by rank
-        self._grants = GrantQueue(self._providers, self.outbox, self.counters, max_ranges)
+        self._grants = GrantQueue(self._providers, self.outbox, self.counters)
+        self._budget = RangeBudget(max_ranges)
+        self._sweep_at = -math.inf
         self._may_hold_unparsed: list[Provider] = []  # see ``_hold_unparsed_grant``
         self._rebuilding = False
         self._rebuilt_ranks: set[int] = set()
@@ -158,8 +164,10 @@ class ReuseGate:
 
         ``behind_seconds``: for how long the gate's thread has been full since the last call.
         """
-        for provider in self._providers.values():
-            provider.send_next_change(now)
+        if now >= self._sweep_at:
+            self._sweep_at = now + SWEEP_SECONDS
+            for provider in self._providers.values():
+                provider.send_next_change(now)
         self._grants.tick(now, behind_seconds)
 
     def as_dict(self) -> dict[str, Any]:
@@ -339,7 +347,9 @@ class ReuseGate:
             # The end of its last link has not been reported yet.
             self._drop_provider(self._providers[rank], now)
         status = read_label(first.raw)
-        provider = Provider(link, rank, self.outbox, takes_notices=status is not ListStatus.UNKNOWN)
+        provider = Provider(
+            link, rank, self.outbox, self._budget, takes_notices=status is not ListStatus.UNKNOWN
+        )
         provider.is_guarded = self.is_guarding
         provider.first_register = first
         if not registration.entry_count or self._can_trust_list(rank, status):
@@ -424,6 +434,7 @@ class ReuseGate:
         at the provider's return, and counts an unfinished replay that has delivered keys as broken.
         """
         del self._providers[provider.rank]
+        provider.ledger.forget_claims()
         if provider.link in self._links:
             self._links[provider.link].provider = None
             provider.reject_changes()

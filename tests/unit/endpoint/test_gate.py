@@ -277,6 +277,18 @@ def test_beyond_its_bound_a_key_is_saved_but_gets_into_no_list(max_ranges, is_li
     assert driver.gate.as_dict()["keys"] == max_ranges
 
 
+@pytest.mark.parametrize("loss", ["link", "purge"])
+def test_the_ranges_of_a_lost_list_make_room_for_others(loss):
+    driver = GateDriver(max_ranges=1)
+    driver.replay([OLD])
+    if loss == "link":
+        driver.replay([])
+    else:
+        driver.gate.purge(driver.now)
+    driver.allocate(1, ELSEWHERE)
+    assert (driver.gate.as_dict()["keys"], driver.gate.counters.unguarded_keys) == (1, 0)
+
+
 def test_a_vacant_range_counts_toward_the_bound_but_takes_a_block_that_fits_it():
     driver = GateDriver(max_ranges=1)
     driver.replay([OLD])
@@ -506,7 +518,7 @@ def test_the_metaservice_hears_of_a_writes_end_only_after_the_gate(driver):
 def test_the_table_finds_every_overlap_across_its_regions(monkeypatch):
     monkeypatch.setattr(ranges, "REGION_BYTES", 8)
     rng = random.Random(0)
-    table = ranges.RangeTable()
+    table = ranges.RangeTable(ranges.RangeBudget(0))
     ends = {}
     for _ in range(3000):
         address = rng.randrange(200)
@@ -518,3 +530,4 @@ def test_the_table_finds_every_overlap_across_its_regions(monkeypatch):
             del ends[start]
         table.add(address, size, frames.entry(b"key", address, size))
         ends[address] = address + size
+        assert table.budget.room == -len(ends)
