@@ -285,7 +285,7 @@ def request_keys(opcode: int, raw: bytes) -> tuple[list[bytes], list[int]]:
         count = key_count(opcode, raw)
         if opcode == _LEASE:
             at += 8 * count + 20  # a u64 for each key; then milliseconds, direction and the count of keys
-        keys, at = _read_strings(raw, at, count)
+        keys, at = read_strings(raw, at, count)
         sizes = []
         if opcode in WRITE_OPCODES:
             for _ in keys:
@@ -317,7 +317,7 @@ def parse_copy_request(opcode: int, raw: bytes) -> tuple[int, bool]:
         if opcode != _BATCH_ALLOC:
             return _U64.unpack_from(raw, FIELDS_AT)[0], False
         count = key_count(opcode, raw)
-        _keys, at = _read_strings(raw, _ITEMS_AT, count)
+        _keys, at = read_strings(raw, _ITEMS_AT, count)
         _size_bytes, _copies, _medium, ranks = _ALLOC_OPTIONS.unpack_from(raw, at)
         options_bytes = _ALLOC_OPTIONS.size + 4 * ranks + 4  # the same for each key
         (flags,) = _U32.unpack_from(raw, at + options_bytes - 4)
@@ -383,7 +383,7 @@ def as_success(answer: bytes) -> bytes:
     return answer[:_ITEMS_AT].ljust(len(answer), b"\0")
 
 
-def _read_strings(raw: bytes, at: int, count: int) -> tuple[list[bytes], int]:
+def read_strings(raw: bytes, at: int, count: int) -> tuple[list[bytes], int]:
     """Returns ``count`` length-prefixed strings from offset ``at``, and the offset behind them.
 
     Strings of equal length, as usual, take no loop.

@@ -26,8 +26,10 @@ SIZE_FIELD_BYTES = 8
 STATE_AT = PLACE.size  # in an entry
 READABLE = 1  # among the states
 _COUNT = struct.Struct("<Q")
-_ONE = _COUNT.pack(1)
+_COUNT_BYTES = _COUNT.size  # an attribute of a Struct is slow to look up
+_ONE_COPY = struct.Struct(f"<Q{BLOB_BYTES}s")
 _LENGTH = struct.Struct("<I")
+_LENGTH_BYTES = _LENGTH.size
 _NUMBER_BYTES = {kind: struct.calcsize(kind) for kind in "BHIiQ"}
 _WRITE_OK = 1  # among the actions of BATCH_UPDATE
 _WRITE_FAILED = 2
@@ -56,6 +58,8 @@ def writer_rank(operation: int) -> int:
 
 def is_same_block(first: Entry, second: Entry) -> bool:
     """Returns whether both entries name the same key at the same place."""
+    if first == second:  # as for a removal
+        return True
     return first[:STATE_AT] == second[:STATE_AT] and first[BLOB_BYTES:] == second[BLOB_BYTES:]
 
 
@@ -80,18 +84,18 @@ def replicated_changes(replicate: bytes) -> list[tuple[int, Entry]]:
     changes = []
     try:
         (count,) = _COUNT.unpack_from(replicate, FIELDS_AT)
-        operations_at = FIELDS_AT + _COUNT.size
-        key_end = keys_at = operations_at + 4 * count + _COUNT.size
+        operations_at = FIELDS_AT + _COUNT_BYTES
+        key_end = keys_at = operations_at + 4 * count + _COUNT_BYTES
         blob_at = blobs_at = len(replicate) - BLOB_BYTES * count
-        for (operation,) in _LENGTH.iter_unpack(replicate[operations_at : keys_at - _COUNT.size]):
-            key_at = key_end + _LENGTH.size
+        for (operation,) in _LENGTH.iter_unpack(replicate[operations_at : keys_at - _COUNT_BYTES]):
+            key_at = key_end + _LENGTH_BYTES
             key_end = key_at + _LENGTH.unpack_from(replicate, key_end)[0]
             changes.append((operation, replicate[blob_at : blob_at + BLOB_BYTES] + replicate[key_at:key_end]))
             blob_at += BLOB_BYTES
     except (OverflowError, struct.error):
         raise FramingError("the frame ends within a field") from None
     count_field = replicate[FIELDS_AT:operations_at]
-    if not count_field == replicate[keys_at - _COUNT.size : keys_at] == replicate[key_end:blobs_at]:
+    if not count_field == replicate[keys_at - _COUNT_BYTES : keys_at] == replicate[key_end:blobs_at]:
         raise FramingError("the frame has other fields than expected")
     return changes
 
@@ -159,7 +163,7 @@ def parse_grant(opcode: int, request: bytes, answer: bytes) -> MemoryGrant:
         keys = _FieldReader(request).read_strings()
         operation = request[-16:-8]  # the length of the lease follows
         for kind in "HBQB":  # protections, priorities, leases and the numbers of copies
-            fields.read_numbers(kind)
+            fields.skip_numbers(kind)
         copies = fields.read_copies()
         results = fields.read_numbers("i")
     fields.check_end(keys, copies, results)
@@ -232,7 +236,7 @@ def has_copied(answer: bytes, key_count: int) -> bool:
 
 def count_failed_writes(update: bytes, key_count: int) -> int:
     """Returns for how many of its keys a BATCH_UPDATE request of any version reports a failed write, without parsing."""
-    actions_at = FIELDS_AT + _COUNT.size
+    actions_at = FIELDS_AT + _COUNT_BYTES
     return update.count(_WRITE_FAILED, actions_at, actions_at + key_count)
 
 
@@ -303,25 +307,22 @@ class _FieldReader:
 
     def read_count(self) -> int:
         """Reads the 64-bit length of a vector."""
-        count: int = _COUNT.unpack(self.read_bytes(_COUNT.size))[0]
+        try:
+            count: int = _COUNT.unpack_from(self._frame, self.at)[0]
+        except (OverflowError, struct.error):
+            raise FramingError("the frame ends within a field") from None
+        self.at += _COUNT_BYTES
         return count
 
     def read_string(self) -> bytes:
         """Reads a string with a 32-bit length, undecoded. Raises ``FramingError`` if the frame ends before."""
-        return self.read_bytes(int.from_bytes(self.read_bytes(_LENGTH.size), "little"))
+        return self.read_bytes(int.from_bytes(self.read_bytes(_LENGTH_BYTES), "little"))
 
     def read_strings(self) -> list[bytes]:
         """Reads a vector of strings, undecoded. Raises ``FramingError`` if the frame ends before."""
-        # Each saved key passes here twice, so the loop makes no calls of ours.
         count = self.read_count()
-        frame = self._frame
-        end = self.at
-        strings = []
         try:
-            for _ in range(count):
-                start = end + _LENGTH.size
-                end = start + _LENGTH.unpack_from(frame, end)[0]
-                strings.append(frame[start:end])
+            strings, end = framing.read_strings(self._frame, self.at, count) if count else ([], self.at)
         except struct.error:
             raise FramingError("the frame ends within a field") from None
         self.read_bytes(end - self.at)
@@ -334,22 +335,26 @@ class _FieldReader:
 
     def read_copies(self) -> list[Sequence[bytes]]:
         """Reads a vector that has, for each key, a vector of the blob descriptions of its copies."""
-        copies: list[Sequence[bytes]] = []
-        for _ in range(self.read_count()):
-            if self._frame.startswith(
-                _ONE, self.at
-            ):  # as usual; ``check_end`` notices a frame that is too short
-                self.at = end = self.at + _COUNT.size + BLOB_BYTES
-                copies.append((self._frame[end - BLOB_BYTES : end],))
-            else:
-                copies.append(self.read_blobs())
-        return copies
+        count = self.read_count()
+        end = self.at + count * _ONE_COPY.size
+        # As usual, each key has one copy.
+        if end <= len(self._frame):
+            copies = list(_ONE_COPY.iter_unpack(self._frame[self.at : end]))
+            if {copy_count for copy_count, _ in copies} == {1}:
+                self.at = end
+                return [(blob,) for _, blob in copies]
+        return [self.read_blobs() for _ in range(count)]
 
     def read_numbers(self, kind: str) -> tuple[int, ...]:
         """Reads a vector of integers whose ``struct`` format character is ``kind``."""
         count = self.read_count()
         data = self.read_bytes(count * _NUMBER_BYTES[kind])
         return struct.unpack(f"<{count}{kind}", data)
+
+    def skip_numbers(self, kind: str) -> None:
+        """Passes over a vector of such integers. The next read notices a frame that is too short."""
+        count = self.read_count()
+        self.at += count * _NUMBER_BYTES[kind]
 
     def check_end(self, *vectors: Sequence[object]) -> None:
         """Raises ``FramingError`` unless the whole frame has been read and these vectors are equally long."""

@@ -23,6 +23,7 @@ from kvtierd.endpoint.gate.tap import Deliver
 from kvtierd.memcache.framing import OPCODE_AT, WRITE_OPCODES
 
 _ENVELOPE = struct.Struct("<QBI")
+_ENVELOPE_BYTES = _ENVELOPE.size
 _SIDES = tuple(Side)
 # No link has this number. The gate's first envelope has it, and says that the gate forwards REMOVE_ALL. A new
 # ``CHANNEL_VERSION`` would instead leave a running 0.6.0 endpoint without relay processes, since it starts
@@ -150,11 +151,12 @@ class _GateSocket(asyncio.Protocol):
     def _unpack(self, data: bytes) -> list[tuple[int, Side, bytes]]:
         """Returns the link's number, the side and the frame of each envelope that ``data`` completes."""
         data = self._received + data
+        data_bytes = len(data)
         envelopes = []
         end = 0
-        while (frame_at := end + _ENVELOPE.size) <= len(data):
+        while (frame_at := end + _ENVELOPE_BYTES) <= data_bytes:
             number, side, frame_bytes = _ENVELOPE.unpack_from(data, end)
-            if frame_at + frame_bytes > len(data):
+            if frame_at + frame_bytes > data_bytes:
                 break
             end = frame_at + frame_bytes
             envelopes.append((number, _SIDES[side], data[frame_at:end]))
