@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from typing import Final
 
 from kvtierd.base.tasks import suppress_and_log
@@ -101,7 +102,9 @@ async def _with_model_kind(context: CheckContext, line: EngineLine) -> EngineLin
         config = context.view.text(path)
     else:
         try:
-            config = (await inspect_path(path, with_text=True, seconds=_PROBE_SECONDS)).text
+            # Each reading starts a process, and replicas share their model.
+            read = functools.partial(inspect_path, path, with_text=True, seconds=_PROBE_SECONDS)
+            config = (await context.once(("model-config", path), read)).text
         except HostError:
             return line  # the inventory names the path, and the other engines are still checked
     cache = read_model_cache(config or "")

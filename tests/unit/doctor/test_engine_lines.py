@@ -1,12 +1,17 @@
 """Command lines of engines as values."""
 
 import json
+from unittest.mock import AsyncMock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvtierd.checks import CheckContext
 from kvtierd.command_lines.engine import read_line
+from kvtierd.doctor import engine_lines
+from kvtierd.host.mounted_paths import PathAnswer
+from kvtierd.host.view import HostView
 
 
 def line(*words):
@@ -119,3 +124,12 @@ def test_no_words_make_it_raise(words):
     assert found.port >= 0
     assert isinstance(found.connectors, tuple)
     assert found.uses_memcache in {True, False}
+
+
+async def test_replicas_share_one_reading_of_their_models_configuration(monkeypatch):
+    inspect_path = AsyncMock(return_value=PathAnswer(0, 0, "{}", ""))
+    monkeypatch.setattr(engine_lines, "inspect_path", inspect_path)
+    context = CheckContext(HostView(), inventory=AsyncMock())
+    for model in ("/a", "/a", "/b", "/a"):
+        await engine_lines._with_model_kind(context, line("vllm", "serve", model))
+    assert [call.args for call in inspect_path.call_args_list] == [("/a/config.json",), ("/b/config.json",)]
