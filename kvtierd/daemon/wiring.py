@@ -216,6 +216,7 @@ class Wiring:
             self.gateway_keys,
             units_to_retry=self.attempts.units_to_retry,
             preview_moves=self._preview_moves,
+            has_gate_turned_off=lambda: pool.has_gate_turned_off,
         )
         self.restart_record = RestartRecord(node, self.edits.reverted_engines)
         self.storage = StorageWatch(node)

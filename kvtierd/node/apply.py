@@ -106,6 +106,7 @@ class SettingsApplier:
         gateway_keys: GatewayKeys | None = None,
         units_to_retry: Callable[[], Collection[str]] = tuple,
         preview_moves: PreviewMoves = lambda *_: ({}, []),
+        has_gate_turned_off: Callable[[], bool] = bool,
     ) -> None:
         self._units_to_retry = units_to_retry
         self._gateway_keys = gateway_keys
@@ -126,7 +127,9 @@ class SettingsApplier:
         self._requested_copies: tuple[FileCopy, ...] = ()
         self._inventory_gaps = 0  # of the plan in force, see ``CandidatePlan``
         self._planner = CandidatePlanner(node, self._entry, self._adjustments_file, refresh_workers)
-        self._changes = ChangeDescriber(node, workers, names_lost, preview_moves, why_halted)
+        self._changes = ChangeDescriber(
+            node, workers, names_lost, preview_moves, why_halted, has_gate_turned_off
+        )
         self._hugepages = PlanHugepages(node)
 
     @property

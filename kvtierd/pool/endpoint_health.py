@@ -60,7 +60,7 @@ def endpoint_problems(
     if status.gate.was_overloaded:
         problems.append(
             GATE_OFF(
-                "the reuse gate has turned itself off, so a crash of the MetaService empties the pool",
+                "the reuse gate has turned itself off, so a crash or restart of the MetaService empties the pool",
                 cause=f"saves kept its thread on the master {node_name} full",
                 hint=f"once there are fewer saves, run kvtierctl restart endpoint on {node_name}, which empties the"
                 " pool; only that turns the gate on. Or split the cluster, or set [pool] reuse_gate = false",

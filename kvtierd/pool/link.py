@@ -256,9 +256,13 @@ class PoolLink:
         notes += endpoint_notes(self.status, self._node.membership.name, self.drains.actions)
         if self.status.gate.has_seen_ssds and raises_batch_limit(self._node.settings, plan.memcache_version):
             notes.append(BATCH_LIMIT_NOTE)  # a node plans without knowing the other nodes' disks
-        keeps_keys = self._keys_outlive_endpoint() and not self.status.gate.off_reason
+        keeps_keys = self._keys_outlive_endpoint() and not self.has_gate_turned_off
         note = describe_outdated_endpoint(self.status, plan, keys_outlive_endpoint=keeps_keys)
         return [*notes, note] if note else notes
+
+    @property
+    def has_gate_turned_off(self) -> bool:
+        return self._last_known_status is not None and bool(self._last_known_status.gate.off_reason)
 
     def why_crash_purges(self) -> str | None:
         """Returns why this node, master or follower, makes a crash of the MetaService empty the pool, or ``None``."""

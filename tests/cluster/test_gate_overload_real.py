@@ -12,6 +12,7 @@ import time
 import pytest
 
 from kvtierd.endpoint.gate.list_status import ListStatus
+from kvtierd.plan.memcache.batch_limit import BATCH_LIMIT_KEY
 from tests.support import full_pool
 from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.demo_node import endpoint_status
@@ -125,6 +126,10 @@ def test_an_overloaded_gate_steps_aside_without_a_refused_save_and_a_crash_then_
         assert on_master["problems"] == [InOrder("turned itself off", "master a", "restart endpoint")]
         assert on_follower["problems"] == [InOrder("master a", "turned itself off")]
         assert "tier.saves-refused" not in full_pool.event_kinds(master)
+
+        master.write_drop_in("limit", {"meta": {"conf": {BATCH_LIMIT_KEY: "512"}}})
+        dry_run = json.loads(master.kvtierctl("apply", "--dry-run", "--json").stdout)
+        assert (dry_run["stale_units"], dry_run["cached_blocks"]) == (["kvtier-meta-main"], "lost")
 
         wait_until(lambda: saves_own_keys(client), 120, "the pool has forgotten the simulated providers")
         full_pool.kill_metaservice(master)

@@ -30,12 +30,14 @@ class ChangeDescriber:
         names_lost: NamesLost,
         preview_moves: PreviewMoves,
         why_halted: WhyHalted | None,
+        has_gate_turned_off: Callable[[], bool],
     ) -> None:
         self._node = node
         self._workers = workers
         self._names_lost = names_lost
         self._preview_moves = preview_moves
         self._why_halted = why_halted
+        self._has_gate_turned_off = has_gate_turned_off
 
     def describe(self, new: CandidatePlan, changed_files: list[str]) -> pb.ReloadReply:
         """Returns the changes that ``new`` brings. A running unit with a new ``config`` file or key counts as stale."""
@@ -51,6 +53,7 @@ class ChangeDescriber:
             files=changed_files,
             workers=self._workers(),
             retried=new.retried,
+            has_gate_turned_off=self._has_gate_turned_off(),
         )
         reply.notes.extend(f"the config file of {unit} has been edited since its start" for unit in edited)
         deadlocks, order_notes = self._preview_moves(new.settings, new.plan)

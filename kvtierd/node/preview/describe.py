@@ -53,6 +53,7 @@ def describe_change(
     files: Sequence[str],
     workers: Sequence[pb.GatewayWorker],
     retried: Collection[str] = (),
+    has_gate_turned_off: bool = False,
 ) -> pb.ReloadReply:
     """Returns the effect that new settings and their plan have once the stale units have restarted.
 
@@ -62,8 +63,9 @@ def describe_change(
         workers: The engines of all nodes, as the gateways see them now.
         retried: The units that are down by an earlier change, and start again. Beside a change of other units they do
             not count as changed, or a verdict would blame that change for them.
+        has_gate_turned_off: The reuse gate has turned itself off, which has left the providers' lists outdated.
     """
-    changes = _compare_with_plan_in_force(node, settings, plan, running)
+    changes = _compare_with_plan_in_force(node, settings, plan, running, has_gate_turned_off)
     if retried and _brings_nothing_new(node, plan, changes):
         down = [unit.id for unit in plan.units if unit.id in retried and unit.id not in running]
         changes = dataclasses.replace(changes, changed_down_units=down)
@@ -100,7 +102,7 @@ def _brings_nothing_new(node: Node, plan: NodePlan, changes: PlanChanges) -> boo
 
 
 def _compare_with_plan_in_force(
-    node: Node, settings: Settings, plan: NodePlan, running: Mapping[str, str]
+    node: Node, settings: Settings, plan: NodePlan, running: Mapping[str, str], lists_are_outdated: bool
 ) -> PlanChanges:
     # The lists that the providers have now were kept under the settings in force.
     is_gated = not any(why_no_gate(each, plan.memcache_version) for each in (node.settings, settings))
@@ -110,6 +112,7 @@ def _compare_with_plan_in_force(
         running,
         crash_purges=why_crash_purges(settings, plan.memcache_version) is not None,
         discards_lists=not is_gated,
+        lists_are_outdated=lists_are_outdated,
         follower=node.membership.is_clustered and not node.membership.is_master,
     )
 

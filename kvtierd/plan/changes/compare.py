@@ -34,6 +34,7 @@ def compare_plans(
     *,
     crash_purges: bool,
     discards_lists: bool = False,
+    lists_are_outdated: bool = False,
     follower: bool = False,
 ) -> PlanChanges:
     """Returns the effect on units and cached blocks of applying ``after`` and restarting its stale units.
@@ -46,6 +47,7 @@ def compare_plans(
         running: Unit id -> the digest that its process was started with.
         crash_purges: An unclean end of the MetaService purges the pool.
         discards_lists: The blocks of a provider that reconnects to the same MetaService are dropped.
+        lists_are_outdated: They are dropped also at a new MetaService.
         follower: The MetaService is on another node.
     """
     old = {u.id: u.digest for u in before.units} if before else {}
@@ -72,6 +74,9 @@ def compare_plans(
     if blocks != "lost" and discards_lists and ENDPOINT_ID in stale and holding:
         blocks = "lost"
         why = "without the reuse gate, they cannot be trusted after a restart of the endpoint"
+    if blocks != "lost" and lists_are_outdated and not follower and {META_ID, ENDPOINT_ID} & set(stale):
+        blocks = "lost"
+        why = "the reuse gate has turned itself off, so the providers' keys cannot be trusted after this restart"
     return PlanChanges(
         new_units=[unit for unit in new if unit not in old],
         removed_units=removed,
