@@ -87,6 +87,7 @@ class SettingsApplier:
         entry: Checks a change of ``[cluster]``, and keeps it out of the plan while the daemon has the old values.
         preview_moves: Returns why engines that trade ports or devices would be deadlocked, by unit, and notes on order.
         gateway_keys: Knows what the running gateway was started with.
+        has_gate_turned_off: Returns whether the reuse gate has turned itself off.
 
     Attributes:
         seen_dies: How many NPUs the last attempt found; ``None`` before the first, and in emulation.
