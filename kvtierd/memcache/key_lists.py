@@ -157,7 +157,7 @@ def parse_grant(opcode: int, request: bytes, answer: bytes) -> MemoryGrant:
         keys = [_FieldReader(request).read_string()]
         operation = request[-8:]
         fields.read_bytes(4)  # protection, priority and the number of copies
-        copies = [fields.read_blobs()]
+        copies: list[Sequence[bytes]] = [fields.read_blobs()]
         results = struct.unpack("<i", fields.read_bytes(4))
     else:
         keys = _FieldReader(request).read_strings()
