@@ -492,8 +492,8 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has less memory left than its settings keep free: {{ $value | humanize1024 }}B"
           description: >-
-            Available memory is below `[pool] host_free`. Find what has grown (`systemd-cgtop`); shrink the pool or the engines'
-            L2.
+            Available memory is below `[pool] host_free`. If `kvtierctl status --all` shows a unit that has grown, restart that.
+            Otherwise look with `systemd-cgtop`, or shrink the pool or the engines' L2.
           runbook_url: '{{ or $externalLabels.kvtierd_docs "file:///usr/share/doc/kvtierd" }}/metrics.md#kvtierdhostmemoryshort'
       - alert: KvtierdNpuUnhealthy
         expr: >-

@@ -447,7 +447,7 @@ tests:
           - exp_labels: { instance: 'a:9476', severity: 'critical' }
             exp_annotations:
               summary: 'a:9476 has less memory left than its settings keep free: 2GiB'
-              description: "Available memory is below `[pool] host_free`. Find what has grown (`systemd-cgtop`); shrink the pool or the engines' L2."
+              description: "Available memory is below `[pool] host_free`. If `kvtierctl status --all` shows a unit that has grown, restart that. Otherwise look with `systemd-cgtop`, or shrink the pool or the engines' L2."
               runbook_url: file:///usr/share/doc/kvtierd/metrics.md#kvtierdhostmemoryshort
   - name: 'KvtierdNpuUnhealthy'
     interval: 15s

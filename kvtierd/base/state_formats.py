@@ -196,6 +196,11 @@ LOG_TAGS = StateFormat(
     holds="the tag that each engine writes before its log records",
     when_lost="a logged failed load counts only with a sign outside the log, until the engine's next start",
 )
+READY_MEMORY = StateFormat(
+    "ready-memory.json",
+    holds="the host memory that each unit had when it became ready",
+    when_lost="the growth of units counts from now",
+)
 ENGINE_PARTS = StateFormat(
     "engine-parts.json",
     holds="which runs of a multi-host engine's parts belong together, and the last start or stop of an operator",

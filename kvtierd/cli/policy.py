@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from kvtierd.doctor.stored_node import StoredNode
     from kvtierd.policy.simulate import SimulationResult
 
+ADVICE_OUTCOME = "said"  # ``ActionState.SAID``, whose module is slow to import
 _LONG_CLAUSE_CHARS = 60
 _QUOTED_CHARS = 36
 
@@ -69,8 +70,8 @@ def why(
 
     It also names the settings that were changed last. Without the daemon, the text shows the stored events.
 
-    JSON: unit, state, reason; rules [{rule, about, state, sees, verdict, next_in_seconds, would}]; actions [{id, at, ended,
-    rule, target, what, why, precondition, state, outcome, undo, node, step}]; events; restarts; ways_out (of a halt);
+    JSON: unit, state, reason; rules [{rule, about, state, sees, verdict, next_in_seconds, would, advice}];
+    actions [{id, at, ended, rule, target, what, why, precondition, state, outcome, undo, node, step}]; events; restarts; ways_out (of a halt);
     workers as in status;
     settings_changes [{at, settings [{key, old, new}]}].
     """
@@ -140,15 +141,21 @@ def why_lines(reply: pb.WhyReply, *, all_rules: bool) -> list[str]:
         lines.append(f"  {rule.rule}{about}: {rule.sees}")
         then = f"would {rule.would}; " if rule.would else ""
         later = f", in {format_duration(rule.next_in_seconds)}" if rule.HasField("next_in_seconds") else ""
-        lines.append(f"    {then}{rule.verdict}{later}")
+        only_advises = rule.advice and not rule.would
+        if not only_advises:
+            lines.append(f"    {then}{rule.verdict}{later}")
+        if rule.advice:
+            lines.append(f"    advice: {rule.advice}")
     if not shown:
         quiet = len(reply.rules)
         lines.append(f"  nothing to act on ({quiet} evaluated; --all shows them)" if quiet else "  nothing")
     lines += ["", "what the rules have done:"]
     for action in reply.actions:
-        lines.append(f"  {_format_local_time(action.at)}  {action.what}: {action.state}")
+        is_advice = action.state == ADVICE_OUTCOME
+        what = f"advised: {action.what}" if is_advice else f"{action.what}: {action.state}"
+        lines.append(f"  {_format_local_time(action.at)}  {what}")
         lines.append(f"    because {action.rule}: {action.why}")
-        if action.outcome:
+        if action.outcome and not is_advice:  # the outcome of advice repeats it
             lines.append(f"    {action.outcome}")
     if not reply.actions:
         lines.append("  nothing")
@@ -293,7 +300,8 @@ def replay_lines(played: SimulationResult) -> list[str]:
     first = played.first_seconds or 0.0
     lines = [f"{played.snapshots} snapshots over {format_duration((played.last_seconds or 0.0) - first)}"]
     for decided in played.decided:
-        lines.append(f"after {format_duration(decided.at_seconds - first)}: {decided.proposal.action.text}")
+        label = "advice: " if decided.proposal.is_advice else ""
+        lines.append(f"after {format_duration(decided.at_seconds - first)}: {label}{decided.proposal.action.text}")
         lines.append(f"    because {decided.proposal.rule}: {decided.proposal.reason}")
     if not played.decided:
         lines.append("nothing would have been done")

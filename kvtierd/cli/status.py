@@ -47,13 +47,15 @@ def status(
     """Show tiers, units and problems of this node. Exit 1 when there is a problem.
 
     Lines that begin with "!" are problems. RESTARTS counts those that no operator asked for, since the host booted.
+    With --all, MEMORY is a unit's host memory without the pool's, and GROWN its change since the unit became ready.
     Without the daemon, the text shows which units have a process, and the last events.
 
     JSON: node, series, emulated, epoch, master, backend, version, memcache_version, tier_state, tier_reasons;
     tiers [{name, where, state, capacity_bytes, used_bytes, query_tokens, hit_tokens, hit_rate, hit_rate_5m,
     age_seconds, ...; for L4 read_share and disks [{name, written_bytes_per_day, life_left_days, ...}]}];
     units [{id, kind, name, state, reason, remark, pid, since, restarts, automatic_restarts, last_lines, blocked,
-    other_parts [{node, state, reason}], ...}]; clients of the endpoint;
+    memory_bytes (without the pool's), ready_memory_bytes, other_parts [{node, state, reason}], ...}];
+    clients of the endpoint;
     hugepages; problems (as text); problem_records [{code, message, cause, hint, unit, subject, cluster_wide, text}];
     notes; endpoint_mode; role ("master", "follower", "unknown", "" without a cluster), master_why,
     view_age_seconds (since the master confirmed it), paused; started and at (unix seconds); last_decision {rule, what,

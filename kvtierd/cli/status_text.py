@@ -11,6 +11,7 @@ from kvtierd.base.wording import join_names, pluralize
 from kvtierd.cli.cluster_status import last_heard_text
 from kvtierd.cli.console import Console, FittedTable, state_cell, styled_text
 from kvtierd.cli.model_table import model_table
+from kvtierd.cli.policy import ADVICE_OUTCOME
 from kvtierd.cli.problem_text import deduplicate_causes, reason_cell
 from kvtierd.cli.units import unit_reason
 from kvtierd.control.v1 import control_pb2 as pb
@@ -63,7 +64,7 @@ def _render_sections(
     if any(tier.HasField("hit_rate") for tier in reply.tiers[1:]):
         parts.append(styled_text("each hit rate is a share of what the tiers above missed", style="dim"))
     parts += map(styled_text, _pool_and_ssd_lines(reply, in_full=in_full))
-    parts += ["", _unit_table(reply, collapsed_kinds), ""]
+    parts += ["", _unit_table(reply, collapsed_kinds, in_full=in_full), ""]
     if reply.HasField("gateway"):
         parts.append(styled_text(_gateway_line(reply.gateway, reply.node)))
         workers = list(reply.gateway.workers) if in_full else _find_workers_to_explain(reply)
@@ -154,7 +155,10 @@ def _decision_lines(reply: pb.StatusReply, *, in_full: bool) -> list[str]:
     if reply.HasField("last_decision"):
         last = reply.last_decision
         ago = f" {format_duration(last.age_seconds)} ago" if last.HasField("age_seconds") else ""
-        lines.append(f"last decision{ago}, by the rule {last.rule}: {last.what}; {last.outcome}")
+        if last.outcome == ADVICE_OUTCOME:
+            lines.append(f"last advice{ago}, by the rule {last.rule}: {last.what}")
+        else:
+            lines.append(f"last decision{ago}, by the rule {last.rule}: {last.what}; {last.outcome}")
     if reply.HasField("next_decision"):
         coming = reply.next_decision
         when = (
@@ -227,18 +231,11 @@ def _pool_and_ssd_lines(reply: pb.StatusReply, *, in_full: bool) -> list[str]:
     return lines
 
 
-def _unit_table(reply: pb.StatusReply, collapsed_kinds: Collection[str]) -> FittedTable:
+def _unit_table(reply: pb.StatusReply, collapsed_kinds: Collection[str], *, in_full: bool) -> FittedTable:
     """Returns the table of units. For each of ``collapsed_kinds``, ready units with nothing to say share a row."""
-    table = FittedTable(
-        "UNIT",
-        "STATE",
-        "PID",
-        "SINCE",
-        "RESTARTS",
-        "WHY",
-        right=("PID", "SINCE", "RESTARTS"),
-        movable=("WHY",),
-    )
+    details = ("MEMORY", "GROWN") if in_full else ()
+    figures = ("PID", "SINCE", "RESTARTS", *details)
+    table = FittedTable("UNIT", "STATE", *figures, "WHY", right=figures, movable=("WHY", *reversed(details)))
     # The key is a kind for units that share a row, and otherwise the unit's id. Units that share a row are all ready and
     # have no reason to show, so the first can stand for them.
     rows: dict[str, list[pb.Unit]] = {}
@@ -259,11 +256,23 @@ def _unit_table(reply: pb.StatusReply, collapsed_kinds: Collection[str]) -> Fitt
             str(unit.pid) if alone and unit.HasField("pid") else "-",
             "-" if since is None else format_duration(max(0.0, reply.at - since)),
             str(sum(member.automatic_restarts for member in units)),
+            *(_format_memory_cells(unit) if in_full else ()),
             _format_why_cell(unit, reply.problems),
         )
         for part in unit.other_parts if alone else ():
-            table.add_row(f"  on {part.node}", state_cell(part.state), "-", "-", "-", part.reason)
+            table.add_row(f"  on {part.node}", state_cell(part.state), *("-" for _ in figures), part.reason)
     return table
+
+
+def _format_memory_cells(unit: pb.Unit) -> tuple[str, str]:
+    """Returns the unit's memory, and how that has changed since the unit became ready."""
+    if not unit.HasField("memory_bytes"):
+        return "-", "-"
+    if not unit.HasField("ready_memory_bytes"):
+        return format_size(unit.memory_bytes), "-"
+    grown_bytes = unit.memory_bytes - unit.ready_memory_bytes
+    sign = "-" if grown_bytes < 0 else "+"
+    return format_size(unit.memory_bytes), f"{sign}{format_size(abs(grown_bytes))}"
 
 
 def _format_why_cell(unit: pb.Unit, problems: Sequence[str] = ()) -> str:

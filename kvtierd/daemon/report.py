@@ -112,6 +112,9 @@ def _status_unit_message(view: UnitView, state: NodeState) -> pb.Unit:
     )
     if view.id in state.hit_proofs:
         unit.hit_proof.CopyFrom(state.hit_proofs[view.id])
+    for memory in state.snapshot.host.units if state.snapshot.host else ():
+        if memory.unit == view.id:
+            unit.MergeFrom(pb.Unit(memory_bytes=memory.memory_bytes, ready_memory_bytes=memory.ready_bytes))
     unit.other_parts.extend(part_messages(state.other_parts.get(view.id, {})))
     return unit
 

@@ -8,6 +8,7 @@ from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordination import HASH_SEED
 from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
 from kvtierd.cluster.peers.wire import MAX_TEXT_CHARS
+from kvtierd.daemon.memory_watch import MemoryWatch
 from kvtierd.emulator.memory import shm_dir_for
 from kvtierd.engines.monitor import EngineMonitor
 from kvtierd.engines.output_parser import merge_observations
@@ -24,6 +25,7 @@ from kvtierd.plan.model import NodePlan, SsdDisk, UnitSpec
 from kvtierd.plan.pool.fabric_memory import advised_pool_bytes
 from kvtierd.plan.pool.memory import SHARED_MEMORY_PROTOCOL, host_reserve_bytes, total_pool_bytes
 from kvtierd.plan.shares import EngineShare
+from kvtierd.plan.unit_memory import list_grown_units
 from kvtierd.plan.units import META_ID, pool_id
 from kvtierd.pool.curve.feed import CurveFeed
 from kvtierd.pool.link import PoolLink
@@ -53,6 +55,7 @@ class NodeSources:
         self._curve = curve
         self._gateway_scraper = gateway_scraper
         self._disk_watch = DiskWatch(node.access.view)
+        self._memory_watch = MemoryWatch(node)
 
     def make_sources(self) -> Sources:
         """Returns the callbacks and polls through which the observer reads the node."""
@@ -66,6 +69,7 @@ class NodeSources:
             shm_directory=self._shm_directory,
             holders=self._added_holders,
             shares=self._engine_shares,
+            units=self._memory_watch.units,
             room_bytes=self._room_bytes,
             peers=self._peer_snapshots,
             engines_elsewhere=self._peer_engines,
@@ -75,6 +79,7 @@ class NodeSources:
             polls={
                 "gateway metrics": Poll(GATEWAY_SECONDS, self._is_gateway_running, self.poll_gateway),
                 "disk counters": Poll(DISK_SECONDS, lambda: bool(self._planned_disks()), self._poll_disks),
+                "memory of units": Poll(0.0, self._memory_watch.is_sample_due, self._memory_watch.sample),
             },
         )
 
@@ -94,6 +99,7 @@ class NodeSources:
                 host.room_bytes,
                 host.holders,
                 host.shares,
+                list_grown_units(host.units),
             )
         engines = tuple(
             EngineFacts(e.unit, e.group, e.hash_seed)
@@ -156,6 +162,7 @@ class NodeSources:
                 l2_capacity_bytes=unit.l2_bytes,
                 hung=self._monitor.hangs.hang_reason(unit.id),
                 handovers=self._monitor.handovers.state_of(unit.id),
+                accepted_draft_share=self._monitor.drafts.share_of(unit.id, view.instance),
                 benefit=self._monitor.benefits.benefit_of(unit),
                 has_metrics=bool(unit.metrics_url),
                 ignores_failed_loads=unit.on_failed_load == "ignores",
@@ -321,6 +328,7 @@ class NodeSources:
                     holders=memory.holders,
                     room_bytes=memory.room_bytes,
                     shares=memory.shares,
+                    units=memory.grown_units,
                 )
             )
         return hosts

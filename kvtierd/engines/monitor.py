@@ -16,6 +16,7 @@ from kvtierd.base.tasks import Job, next_tick, suppress_and_log
 from kvtierd.base.wording import unit_name
 from kvtierd.cluster.peers.facts import Incident
 from kvtierd.engines.benefit.watch import BenefitWatch
+from kvtierd.engines.drafts import DraftWatch
 from kvtierd.engines.handovers import HandoverWatch
 from kvtierd.engines.hangs.watch import HangWatch
 from kvtierd.engines.load_evidence import LoadEvidence
@@ -47,6 +48,7 @@ class EngineMonitor:
         lines: Has what the drivers have read in each engine's output.
         hangs: Knows which engines hang.
         handovers: Knows to which decode engines no handover succeeds.
+        drafts: Knows how many draft tokens each engine accepts.
         benefits: Knows what each engine gains from the pool.
     """
 
@@ -62,6 +64,7 @@ class EngineMonitor:
         self._node = node
         self.benefits = BenefitWatch(node, pool)
         self.handovers = HandoverWatch(node)
+        self.drafts = DraftWatch(self._find_running_instance)
         self.scraper = EngineScraper(
             functools.partial(fetch_text, keep=True),
             adjust=self._adjust_observation,
@@ -75,7 +78,7 @@ class EngineMonitor:
         self._next_scrape_seconds = 0.0
 
     def run_round(self, plan: NodePlan) -> None:
-        """Updates the watches for hangs, handovers, failed loads and output, and starts a scrape if one is due.
+        """Updates the watches for hangs, handovers, drafts, failed loads and output, and starts a scrape if due.
 
         The watches send probes, degrade engines, and report fatal lines to the supervisor; they queue no restart.
 
@@ -84,6 +87,7 @@ class EngineMonitor:
         node = self._node
         self.hangs.run_round(plan)
         self.handovers.run_round()
+        self.drafts.run_round()
         units = [node.supervisor.running_spec(unit) for unit in plan.units if unit.plugin]
         self._evidence.observe_pool(plan, monotonic_seconds())
         for unit in units:
@@ -110,7 +114,8 @@ class EngineMonitor:
         self._scraping.start(self.scraper.scrape, targets)
 
     def problems(self) -> Iterator[Problem]:
-        """Yields a problem for each engine whose metrics or output cannot be read, or that outlives a logged crash."""
+        """Yields the problems of engines: rejected drafts, unreadable metrics or output, and outlived crashes."""
+        yield from self.drafts.problems()
         for unit, cause in sorted(self.scraper.problems.items()):
             yield METRICS_UNREADABLE(
                 f"the figures of {unit} are unknown",
@@ -135,15 +140,20 @@ class EngineMonitor:
             )
 
     def _record_sample(self, unit_id: str, sample: TimedObservation) -> None:
-        """Passes a scrape to the watches for benefit, handovers and failed loads.
+        """Passes a scrape to the watches for benefit, handovers, drafts and failed loads.
 
         That can degrade a decode engine, and confirm failed loads that were only logged so far.
         """
         if not self.handovers.is_decode_engine(unit_id):  # its handovers would count as the pool's gain
             self.benefits.record_sample(unit_id, sample)
         self.handovers.record_sample(unit_id, sample)
+        self.drafts.record_sample(unit_id, sample)
         self._evidence.record_metrics(unit_id, sample.observation.l3_failed_tokens, monotonic_seconds())
         self._confirm_failed_loads(unit_id)
+
+    def _find_running_instance(self, unit_id: str) -> str | None:
+        view = self._node.view(unit_id)
+        return view.instance if view is not None and view.pid is not None else None
 
     def _is_report_exempt(self, unit_id: str, report: EngineObservation) -> bool:
         """Returns whether a logged failed load is about a handover, or in an engine whose guard counts such loads."""

@@ -39,6 +39,7 @@ from kvtierd.observe.snapshot import (
     Snapshot,
 )
 from kvtierd.plan.shares import EngineShare
+from kvtierd.plan.unit_memory import UnitMemory
 
 log = structlog.get_logger(__name__)
 
@@ -69,13 +70,13 @@ class Sources:
         cluster: The master's name ("" if unknown), and whether it is this node.
         engines: The engines with their latest observations.
         pool: The MetaService; ``None`` if another node runs it.
-        headroom_bytes, holders, shares, room_bytes: See ``HostSnapshot``.
+        headroom_bytes, holders, shares, units, room_bytes: See ``HostSnapshot``.
         peers, engines_elsewhere, curve, healing: See ``Snapshot``.
         shm_directory: The directory that the units see as /dev/shm.
         meta_tls: Client certificate for an ``https://`` metrics URL.
         gateway: ``None`` unless this node runs one.
         disks: This node's ``[pool] ssd``.
-        polls: What keeps ``gateway`` and ``disks`` up to date, by the name under which a fault is reported.
+        polls: What keeps ``gateway``, ``disks`` and ``units`` up to date, by the name under which a fault is reported.
     """
 
     node: Callable[[], str]
@@ -86,6 +87,7 @@ class Sources:
     shm_directory: Callable[[], str] = lambda: SHM
     holders: Callable[[], tuple[str, ...]] = tuple
     shares: Callable[[], tuple[EngineShare, ...]] = tuple
+    units: Callable[[], tuple[UnitMemory, ...]] = tuple
     room_bytes: Callable[[HostSnapshot], int | None] = lambda _: None
     peers: Callable[[], Sequence[HostSnapshot]] = tuple
     engines_elsewhere: Callable[[], Sequence[EngineIdentity]] = tuple
@@ -263,7 +265,7 @@ class Observer:
         )
 
     def _build_host_snapshot(self) -> HostSnapshot | None:
-        """Returns the last reading of the host with the present holders, shares, NPUs and room; ``None`` before any."""
+        """Returns the last reading of the host with its present holders, shares, units, NPUs and room, if any."""
         host = self._host
         if host is None:
             return None
@@ -271,6 +273,7 @@ class Observer:
             host,
             holders=self._read_source("holders", self._sources.holders, ()),
             shares=self._read_source("shares", self._sources.shares, ()),
+            units=self._read_source("units", self._sources.units, ()),
             npus=self.npus.npus,
             npus_at_seconds=self.npus.at_seconds,
             npu_problem=self.npus.problem,

@@ -14,6 +14,7 @@ from typing import Literal
 from kvtierd.observe.benefit import Benefit
 from kvtierd.observe.curve import PoolCurve
 from kvtierd.plan.shares import EngineShare
+from kvtierd.plan.unit_memory import UnitMemory
 
 Tier = Literal["L1", "L2", "L3"]
 """L1: device memory of the engine; L2: host memory of the engine; L3: the pool."""
@@ -215,6 +216,7 @@ class EngineSnapshot:
         ignores_failed_loads: It computes on with blocks that it could not load.
         discards_failed_loads: It is known not to, so a failed load leaves no wrong blocks.
         handovers: For a decode engine: whether KV from prefill engines reaches this instance.
+        accepted_draft_share: Of its latest draft tokens; it stays while the engine is idle.
     """
 
     unit: str
@@ -257,6 +259,7 @@ class EngineSnapshot:
     pool_lost: bool = False
     proof_verdict: str = ""
     proof_unix_seconds: float | None = None
+    accepted_draft_share: float | None = None
 
     @property
     def has_l3(self) -> bool:
@@ -310,6 +313,7 @@ class HostSnapshot:
         shares: The engines that hold the pool.
         npus, npus_at_seconds: The dies that npu-smi listed last, and when.
         npu_problem: Why npu-smi failed last time, or "".
+        units: The memory of its units that run; for a peer, only of those that have grown.
     """
 
     node: str
@@ -325,6 +329,7 @@ class HostSnapshot:
     npus_at_seconds: float | None = None
     npu_problem: str = ""
     shares: tuple[EngineShare, ...] = ()
+    units: tuple[UnitMemory, ...] = ()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

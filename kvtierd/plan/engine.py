@@ -338,6 +338,10 @@ class EngineObservation(Record):
             place of a first token, which some engines also count for a failed request.
         weights_replaced: Its API has been used to load other weights. kvtierd then takes it off the pool.
         paused: Why the engine computes nothing on purpose (sleep mode). It then gets no probe and does not count as hung.
+        draft_tokens, accepted_draft_tokens: Tokens that speculative decoding has proposed, and those of them that were
+            kept, by data-parallel rank ("" for a single one).
+        accepted_draft_shares: In place of the second, each rank's latest share (0 to 1). It counts only as far as
+            ``draft_tokens`` grows, which may then be another count of tokens that grows only while the rank decodes.
     """
 
     l1_query_tokens: int | None = None
@@ -386,6 +390,9 @@ class EngineObservation(Record):
     aborted_requests: int | None = None
     weights_replaced: bool | None = None
     handed_over_tokens: int | None = None
+    draft_tokens: dict[str, int] | None = None
+    accepted_draft_tokens: dict[str, int] | None = None
+    accepted_draft_shares: dict[str, float] | None = None
 
 
 class TierTokens(Record):

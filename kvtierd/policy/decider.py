@@ -46,6 +46,7 @@ class Explanation:
         next_seconds: The earliest that it could fire if all stays as it is; ``None`` if unknown.
         proposal: What the rule would do.
         category: The verdict without its changing figures; "" if it has none.
+        causing_unit, advice: Those of the finding.
     """
 
     rule: str
@@ -56,6 +57,8 @@ class Explanation:
     next_seconds: float | None = None
     proposal: Proposal | None = None
     category: str = ""
+    causing_unit: str = ""
+    advice: str = ""
 
     @property
     def fires(self) -> bool:
@@ -169,9 +172,8 @@ class Decider:
             kind = finding.problem_kind
             proposal = finding.proposal
             if kind and proposal and now - self._problem_since[finding.name] >= hold_seconds:
-                self._problems.append(
-                    kind(proposal.reason, hint=_describe_remedy(proposal), subject=finding.key)
-                )
+                hint = "; ".join(filter(None, (finding.advice, _describe_remedy(proposal))))
+                self._problems.append(kind(proposal.reason, hint=hint, unit=finding.causing_unit, subject=finding.key))
 
     def why_rule_waits(self, rule: str) -> str:
         """Returns the first verdict that keeps a proposal of this rule from firing.
@@ -184,10 +186,11 @@ class Decider:
         return "" if not due or any(e.fires for e in due) else due[0].verdict
 
     def next_to_fire(self) -> Explanation | None:
-        """Returns the explanation of the waiting finding that would fire first if nothing changed, or ``None``."""
+        """Returns the explanation of the waiting action that would fire first if nothing changed, or ``None``."""
+        actions = [e for e in self._explanations if e.proposal is not None and not e.proposal.is_advice]
         waiting = [
             e
-            for e in self._explanations
+            for e in actions
             if e.next_seconds is not None and e.state == FindingState.HOLDS and not e.fires
         ]
         return min(waiting, key=lambda e: e.next_seconds or 0.0, default=None)
@@ -263,6 +266,8 @@ class Decider:
             next_seconds,
             finding.proposal,
             category,
+            finding.causing_unit,
+            finding.advice,
         )
 
     def _fire(self, finding: Finding, proposal: Proposal, now: float) -> Proposal:
@@ -321,8 +326,9 @@ class Decider:
 
 
 def _describe_remedy(proposal: Proposal) -> str:
+    """Returns what the rule does about a problem; "" if it only advises."""
     if proposal.is_advice:
-        return proposal.action.text
+        return ""
     return (
         f"the remedy of the rule {proposal.rule} is to {proposal.action.text};"
         " kvtierctl why says whether it is under way"

@@ -40,6 +40,8 @@ class Finding:
         until_seconds: Until when, where that is known.
         problem_kind: What the status reports once it has held for the rule's hold time, whether or not the rule may act.
             ``None`` for a lesser finding, and where the unit's or the pool's state names the cause.
+        causing_unit: The unit of this node that has brought the condition about, if that is not the target.
+        further_advice: What the operator should do although the rule acts.
     """
 
     rule: str
@@ -51,11 +53,20 @@ class Finding:
     waiting: str = ""
     until_seconds: float | None = None
     problem_kind: ProblemKind | None = None
+    causing_unit: str = ""
+    further_advice: str = ""
 
     @classmethod
     def proposing(cls, proposal: Proposal, *, text: str = "", key: str = "") -> Finding:
         """Returns a finding that holds for the proposal's rule and target. ``text`` is by default its reason."""
         return cls(proposal.rule, proposal.target, FindingState.HOLDS, text or proposal.reason, proposal, key)
+
+    @property
+    def advice(self) -> str:
+        """What the operator can do, or ""."""
+        if self.proposal is not None and self.proposal.is_advice:
+            return self.proposal.action.text
+        return self.further_advice
 
     @property
     def name(self) -> tuple[str, str]:

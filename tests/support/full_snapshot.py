@@ -32,6 +32,7 @@ from kvtierd.observe.snapshot import (
     SsdSnapshot,
     TierWindow,
 )
+from kvtierd.plan.unit_memory import UnitMemory
 from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.state_machine import PoolView
 from kvtierd.units.unit_state import UnitState
@@ -60,7 +61,7 @@ def engine(number=0, **more):
         "benefit": Benefit("pays", "", 3.1, 0.41, 1.2, 0.02, 0.2, 80, 0.6),
         "since_hit_seconds": {"L1": 1.0, "L2": 2.0, "L3": 3.0}, "l2_capacity_bytes": 8 * GIB,
         "waiting": 3, "running": 2, "l1_used_ratio": 0.5, "l1_capacity_tokens": 65536, "totals": tiers, "flagged": 1,
-        "proof_verdict": "right", "proof_unix_seconds": 1.8e9,
+        "proof_verdict": "right", "proof_unix_seconds": 1.8e9, "accepted_draft_share": 0.75,
     }  # fmt: skip
     return EngineSnapshot(**(figures | more))
 
@@ -86,7 +87,7 @@ def host(**more):
         "headroom_bytes": 4 * GIB, "hugepages": (NumaSnapshot(0, 32 * GIB, GIB), NumaSnapshot(1, 32 * GIB, 0)),
         "shm_free_bytes": 64 * GIB, "holders": ("kvtier-pool-extra",), "room_bytes": 16 * GIB,
         "npus": (NpuSnapshot(0, 0, "910B3", "OK", 64 * GIB, 60 * GIB), NpuSnapshot(1, 1, "910B3", "Alarm", 64 * GIB, 0)),
-        "npus_at_seconds": NOW - 30,
+        "npus_at_seconds": NOW - 30, "units": (UnitMemory("kvtier-engine-e0", 9 * GIB, 7 * GIB),),
     }  # fmt: skip
     return HostSnapshot(**(figures | more))
 

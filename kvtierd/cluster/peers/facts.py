@@ -11,6 +11,7 @@ from typing import NamedTuple
 from kvtierd.cluster.peers.marks import MaintenanceMark
 from kvtierd.plan.network.closed_ports import PortFacts
 from kvtierd.plan.shares import EngineShare
+from kvtierd.plan.unit_memory import UnitMemory
 
 UNNAMED_WEIGHTS = "unnamed"  # in place of an id of version 3: the weights cannot be hashed or named
 NO_IDENTITY = "none"  # likewise: kvtierd gives this engine no identity
@@ -47,6 +48,7 @@ class HostMemory:
         room_bytes: What one more pool holder could take, or the engines if they hold the pool; ``None``: not known.
         holders: Units of pool holders that were added beside the settings.
         shares: The engines that hold the pool.
+        grown_units: The units whose own memory has grown, the most grown first.
     """
 
     available_bytes: int = 0
@@ -55,6 +57,7 @@ class HostMemory:
     room_bytes: int | None = None
     holders: tuple[str, ...] = ()
     shares: tuple[EngineShare, ...] = ()
+    grown_units: tuple[UnitMemory, ...] = ()
 
 
 class EnginePart(NamedTuple):

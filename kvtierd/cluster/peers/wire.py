@@ -54,6 +54,7 @@ from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
 from kvtierd.plan.network.closed_ports import PortFacts
 from kvtierd.plan.shares import EngineShare
+from kvtierd.plan.unit_memory import UnitMemory
 from kvtierd.settings.engine import MAX_NETWORKS
 
 # The package and service name in peers.proto.
@@ -458,7 +459,7 @@ def _share_to_wire(share: EngineShare) -> pb.EngineShare:
 
 
 def _memory_to_wire(memory: HostMemory) -> pb.HostMemory:
-    """Returns the protobuf form, with holders and shares cut to the protocol's limits.
+    """Returns the protobuf form, with holders, shares and units cut to the protocol's limits.
 
     With shares, the room goes into ``shares_room_bytes`` (0 if unknown), and ``room_bytes`` is 0.
     """
@@ -470,6 +471,10 @@ def _memory_to_wire(memory: HostMemory) -> pb.HostMemory:
         holders=memory.holders[:MAX_HOLDERS],
         shares=[_share_to_wire(share) for share in memory.shares[:MAX_ENGINES]],
         shares_room_bytes=(memory.room_bytes or 0) if memory.shares else 0,
+        grown_units=[
+            pb.GrownUnit(unit=each.unit, memory_bytes=each.memory_bytes, ready_bytes=each.ready_bytes)
+            for each in memory.grown_units[:MAX_ENGINES]
+        ],
     )
 
 
@@ -718,6 +723,10 @@ def _memory_from_wire(wire: pb.HostMemory) -> HostMemory:
         wire.room_bytes + wire.shares_room_bytes if wire.HasField("room_bytes") else None,
         tuple(validate_text("holder", h) for h in validate_count("holders", wire.holders, MAX_HOLDERS)),
         tuple(map(_share_from_wire, validate_count("shares", wire.shares, MAX_ENGINES))),
+        tuple(
+            UnitMemory(validate_text("unit", each.unit), each.memory_bytes, each.ready_bytes)
+            for each in validate_count("grown_units", wire.grown_units, MAX_ENGINES)
+        ),
     )
 
 

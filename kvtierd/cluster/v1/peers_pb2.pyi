@@ -558,7 +558,7 @@ class EnginePart(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., state: _Optional[str] = ..., pool_ready: _Optional[bool] = ...) -> None: ...
 
 class HostMemory(_message.Message):
-    __slots__ = ("available_bytes", "total_bytes", "headroom_bytes", "room_bytes", "holders", "shares", "shares_room_bytes")
+    __slots__ = ("available_bytes", "total_bytes", "headroom_bytes", "room_bytes", "holders", "shares", "shares_room_bytes", "grown_units")
     AVAILABLE_BYTES_FIELD_NUMBER: _ClassVar[int]
     TOTAL_BYTES_FIELD_NUMBER: _ClassVar[int]
     HEADROOM_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -566,6 +566,7 @@ class HostMemory(_message.Message):
     HOLDERS_FIELD_NUMBER: _ClassVar[int]
     SHARES_FIELD_NUMBER: _ClassVar[int]
     SHARES_ROOM_BYTES_FIELD_NUMBER: _ClassVar[int]
+    GROWN_UNITS_FIELD_NUMBER: _ClassVar[int]
     available_bytes: int
     total_bytes: int
     headroom_bytes: int
@@ -573,7 +574,18 @@ class HostMemory(_message.Message):
     holders: _containers.RepeatedScalarFieldContainer[str]
     shares: _containers.RepeatedCompositeFieldContainer[EngineShare]
     shares_room_bytes: int
-    def __init__(self, available_bytes: _Optional[int] = ..., total_bytes: _Optional[int] = ..., headroom_bytes: _Optional[int] = ..., room_bytes: _Optional[int] = ..., holders: _Optional[_Iterable[str]] = ..., shares: _Optional[_Iterable[_Union[EngineShare, _Mapping]]] = ..., shares_room_bytes: _Optional[int] = ...) -> None: ...
+    grown_units: _containers.RepeatedCompositeFieldContainer[GrownUnit]
+    def __init__(self, available_bytes: _Optional[int] = ..., total_bytes: _Optional[int] = ..., headroom_bytes: _Optional[int] = ..., room_bytes: _Optional[int] = ..., holders: _Optional[_Iterable[str]] = ..., shares: _Optional[_Iterable[_Union[EngineShare, _Mapping]]] = ..., shares_room_bytes: _Optional[int] = ..., grown_units: _Optional[_Iterable[_Union[GrownUnit, _Mapping]]] = ...) -> None: ...
+
+class GrownUnit(_message.Message):
+    __slots__ = ("unit", "memory_bytes", "ready_bytes")
+    UNIT_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    READY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    unit: str
+    memory_bytes: int
+    ready_bytes: int
+    def __init__(self, unit: _Optional[str] = ..., memory_bytes: _Optional[int] = ..., ready_bytes: _Optional[int] = ...) -> None: ...
 
 class EngineShare(_message.Message):
     __slots__ = ("unit", "ranks", "dram_bytes", "min_bytes", "max_bytes", "ceiling_bytes", "step_bytes", "group", "serving")

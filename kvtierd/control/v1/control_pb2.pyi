@@ -16,7 +16,7 @@ class WhyRequest(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., last: _Optional[int] = ...) -> None: ...
 
 class Explanation(_message.Message):
-    __slots__ = ("rule", "about", "state", "sees", "verdict", "next_in_seconds", "would")
+    __slots__ = ("rule", "about", "state", "sees", "verdict", "next_in_seconds", "would", "advice")
     RULE_FIELD_NUMBER: _ClassVar[int]
     ABOUT_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -24,6 +24,7 @@ class Explanation(_message.Message):
     VERDICT_FIELD_NUMBER: _ClassVar[int]
     NEXT_IN_SECONDS_FIELD_NUMBER: _ClassVar[int]
     WOULD_FIELD_NUMBER: _ClassVar[int]
+    ADVICE_FIELD_NUMBER: _ClassVar[int]
     rule: str
     about: str
     state: str
@@ -31,7 +32,8 @@ class Explanation(_message.Message):
     verdict: str
     next_in_seconds: float
     would: str
-    def __init__(self, rule: _Optional[str] = ..., about: _Optional[str] = ..., state: _Optional[str] = ..., sees: _Optional[str] = ..., verdict: _Optional[str] = ..., next_in_seconds: _Optional[float] = ..., would: _Optional[str] = ...) -> None: ...
+    advice: str
+    def __init__(self, rule: _Optional[str] = ..., about: _Optional[str] = ..., state: _Optional[str] = ..., sees: _Optional[str] = ..., verdict: _Optional[str] = ..., next_in_seconds: _Optional[float] = ..., would: _Optional[str] = ..., advice: _Optional[str] = ...) -> None: ...
 
 class ActionEntry(_message.Message):
     __slots__ = ("id", "at", "ended", "rule", "target", "what", "why", "precondition", "state", "outcome", "undo", "node", "step")
@@ -528,7 +530,7 @@ class SsdDevice(_message.Message):
     def __init__(self, name: _Optional[str] = ..., unit: _Optional[str] = ..., size_bytes: _Optional[int] = ..., off: _Optional[str] = ..., written_bytes: _Optional[int] = ..., written_bytes_per_day: _Optional[float] = ..., measured_seconds: _Optional[float] = ..., healthy: _Optional[bool] = ..., wear_used_percent: _Optional[int] = ..., life_left_days: _Optional[float] = ..., health_problem: _Optional[str] = ..., summary: _Optional[str] = ...) -> None: ...
 
 class Unit(_message.Message):
-    __slots__ = ("id", "kind", "name", "state", "reason", "pid", "since", "restarts", "next_try_in_seconds", "last_lines", "stale", "last_exit", "remark", "other_parts", "standby", "automatic_restarts", "suspended", "advised", "blocked", "failed_starts", "hit_proof", "old_process_serves", "cause", "remedy")
+    __slots__ = ("id", "kind", "name", "state", "reason", "pid", "since", "restarts", "next_try_in_seconds", "last_lines", "stale", "last_exit", "remark", "other_parts", "standby", "automatic_restarts", "suspended", "advised", "blocked", "failed_starts", "hit_proof", "memory_bytes", "ready_memory_bytes", "old_process_serves", "cause", "remedy")
     ID_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -550,6 +552,8 @@ class Unit(_message.Message):
     BLOCKED_FIELD_NUMBER: _ClassVar[int]
     FAILED_STARTS_FIELD_NUMBER: _ClassVar[int]
     HIT_PROOF_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    READY_MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
     OLD_PROCESS_SERVES_FIELD_NUMBER: _ClassVar[int]
     CAUSE_FIELD_NUMBER: _ClassVar[int]
     REMEDY_FIELD_NUMBER: _ClassVar[int]
@@ -574,10 +578,12 @@ class Unit(_message.Message):
     blocked: bool
     failed_starts: FailedStarts
     hit_proof: HitProof
+    memory_bytes: int
+    ready_memory_bytes: int
     old_process_serves: bool
     cause: str
     remedy: str
-    def __init__(self, id: _Optional[str] = ..., kind: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., pid: _Optional[int] = ..., since: _Optional[float] = ..., restarts: _Optional[int] = ..., next_try_in_seconds: _Optional[float] = ..., last_lines: _Optional[_Iterable[str]] = ..., stale: _Optional[bool] = ..., last_exit: _Optional[str] = ..., remark: _Optional[str] = ..., other_parts: _Optional[_Iterable[_Union[OtherPart, _Mapping]]] = ..., standby: _Optional[bool] = ..., automatic_restarts: _Optional[int] = ..., suspended: _Optional[bool] = ..., advised: _Optional[bool] = ..., blocked: _Optional[bool] = ..., failed_starts: _Optional[_Union[FailedStarts, _Mapping]] = ..., hit_proof: _Optional[_Union[HitProof, _Mapping]] = ..., old_process_serves: _Optional[bool] = ..., cause: _Optional[str] = ..., remedy: _Optional[str] = ...) -> None: ...
+    def __init__(self, id: _Optional[str] = ..., kind: _Optional[str] = ..., name: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., pid: _Optional[int] = ..., since: _Optional[float] = ..., restarts: _Optional[int] = ..., next_try_in_seconds: _Optional[float] = ..., last_lines: _Optional[_Iterable[str]] = ..., stale: _Optional[bool] = ..., last_exit: _Optional[str] = ..., remark: _Optional[str] = ..., other_parts: _Optional[_Iterable[_Union[OtherPart, _Mapping]]] = ..., standby: _Optional[bool] = ..., automatic_restarts: _Optional[int] = ..., suspended: _Optional[bool] = ..., advised: _Optional[bool] = ..., blocked: _Optional[bool] = ..., failed_starts: _Optional[_Union[FailedStarts, _Mapping]] = ..., hit_proof: _Optional[_Union[HitProof, _Mapping]] = ..., memory_bytes: _Optional[int] = ..., ready_memory_bytes: _Optional[int] = ..., old_process_serves: _Optional[bool] = ..., cause: _Optional[str] = ..., remedy: _Optional[str] = ...) -> None: ...
 
 class HitProof(_message.Message):
     __slots__ = ("verdict", "detail", "at", "takes_probes", "prompt_tokens")

@@ -32,6 +32,7 @@ from kvtierd.observe.snapshot import (
     Tier,
     TierWindow,
 )
+from kvtierd.plan.unit_memory import UnitMemory
 from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.state_machine import NO_POOL, PoolView
 from kvtierd.traffic.counts import FAILURES
@@ -129,6 +130,13 @@ def _cluster_items(state: ExporterState) -> Items[ClusterState]:
 
 def _unit_items(state: ExporterState) -> Items[UnitView]:
     return [((unit.id, unit.kind), unit) for unit in state.units]
+
+
+def _unit_memory_items(state: ExporterState) -> Items[UnitMemory]:
+    host = _host_snapshot(state)
+    memories = {memory.unit: memory for memory in host.units} if host else {}
+    exported_units = _unit_items(state)[: _UNITS.max_items]
+    return [(labels, memories[unit.id]) for labels, unit in exported_units if unit.id in memories]
 
 
 def _engine_items(state: ExporterState) -> Items[EngineSnapshot]:
@@ -245,6 +253,12 @@ _UNITS: Final[MetricGroup[UnitView]] = MetricGroup(("unit", "kind"), _unit_items
            lambda u: u.automatic_restarts),
 ), max_items=128)  # fmt: skip
 
+_UNIT_MEMORY: Final[MetricGroup[UnitMemory]] = MetricGroup(("unit", "kind"), _unit_memory_items, (
+    Metric("kvtierd_unit_memory_bytes", "Resident anonymous memory of a unit's processes, without the pool's.",
+           lambda m: m.memory_bytes),
+    Metric("kvtierd_unit_ready_memory_bytes", "The same at the time when the unit became ready.", lambda m: m.ready_bytes),
+))  # fmt: skip
+
 _ENDPOINT: Final[MetricGroup[EndpointStatus]] = MetricGroup((), lambda state: _single_item(state.endpoint), (
     Metric("kvtierd_tier_draining_seconds", "For how long drains have made all lookups miss; 0 without one.",
            lambda e: e.draining_seconds),
@@ -307,6 +321,9 @@ _ENGINES: Final[MetricGroup[EngineSnapshot]] = MetricGroup(("engine",), _engine_
            lambda e: e.l3_saving_requests),
     Metric("kvtierd_engine_l3_saving_blocks", "Blocks that finished requests hold until L3 has stored them.",
            lambda e: e.l3_saving_blocks),
+    Metric("kvtierd_engine_accepted_draft_ratio",
+           "Accepted share of the latest draft tokens, at least 3,000; the mean of the data-parallel ranks.",
+           lambda e: e.accepted_draft_share),
     Metric("kvtierd_engine_waiting_requests", "Requests in the engine's queue.", lambda e: e.waiting),
     Metric("kvtierd_engine_running_requests", "Requests that the engine works on.", lambda e: e.running),
     Metric("kvtierd_engine_l1_used_ratio", "Share of the engine's device cache in use.", lambda e: e.l1_used_ratio),
@@ -479,6 +496,6 @@ _EXPORTER: Final[MetricGroup[ExporterState]] = MetricGroup((), _single_item, (
 ))  # fmt: skip
 
 GROUPS: Final[Sequence[MetricGroup[Any]]] = (
-    _NODE, _CLIENTS, _UNITS, _ENDPOINT, _ENGINES, _POOL, _SEGMENTS, _DISKS, _GATEWAY, _MODELS, _HOST, _HUGEPAGES, _NPUS,
-    _CLUSTER, _PEERS, _EXPORTER,
+    _NODE, _CLIENTS, _UNITS, _UNIT_MEMORY, _ENDPOINT, _ENGINES, _POOL, _SEGMENTS, _DISKS, _GATEWAY, _MODELS, _HOST,
+    _HUGEPAGES, _NPUS, _CLUSTER, _PEERS, _EXPORTER,
 )  # fmt: skip

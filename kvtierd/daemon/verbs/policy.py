@@ -207,9 +207,11 @@ def _action_targets(unit: str) -> tuple[str, ...]:
 
 
 def _is_about(explanation: Explanation, targets: tuple[str, ...]) -> bool:
-    """Returns whether a rule's evaluation concerns a target: by its proposal, its subject, or as a pool rule."""
+    """Returns whether a rule's evaluation concerns a target: by its proposal, subject or cause, or as a pool rule."""
     proposal = explanation.proposal
     if proposal is not None and proposal.target in targets:
+        return True
+    if explanation.causing_unit in targets:
         return True
     # A key names its target, alone or with more: "kvtier-engine-a first", a host for the pool's rules.
     words = set(_WORDS.findall(explanation.key))
@@ -217,13 +219,15 @@ def _is_about(explanation: Explanation, targets: tuple[str, ...]) -> bool:
 
 
 def _explanation_message(explained: Explanation, now: float) -> pb.Explanation:
+    proposal = explained.proposal
     shown = pb.Explanation(
         rule=explained.rule,
         about=explained.key,
         state=str(explained.state),
         sees=explained.text,
         verdict=explained.verdict,
-        would=explained.proposal.action.text if explained.proposal is not None else "",
+        would=proposal.action.text if proposal is not None and not proposal.is_advice else "",
+        advice=explained.advice,
     )
     if explained.next_seconds is not None:
         shown.next_in_seconds = max(0.0, explained.next_seconds - now)

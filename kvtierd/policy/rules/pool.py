@@ -8,11 +8,14 @@ room, and evicts by the use of the whole pool.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import dataclasses
+from collections.abc import Iterable, Iterator, Sequence
 
 from kvtierd.base.events import Severity
 from kvtierd.base.problems import ProblemKind
+from kvtierd.base.wording import pluralize, unit_name
 from kvtierd.observe.snapshot import HostSnapshot, PoolSnapshot, Snapshot
+from kvtierd.plan.unit_memory import UnitMemory, list_grown_units
 from kvtierd.policy.action_history import ActionHistory
 from kvtierd.policy.finding import Finding, FindingState
 from kvtierd.policy.proposals import (
@@ -48,6 +51,7 @@ CLEAR_HIT_RATE = 0.05  # pool-small clears this far above grow_hit_rate
 IDLE_TURNOVERS = 0.05  # per hour; less counts as no eviction
 IDLE_USE_AFTER = 0.6  # maximum usage of the pool after a holder is removed
 HOST_SHORT_CLEAR_FACTOR = 1.25  # of the reserve
+LEAK_FACTOR = 1.5  # of a unit's memory when it became ready
 UNFILLED_POOL_REASON = "the traffic has yet to fill a larger pool"
 HOST_SHORT = ProblemKind("tier.host-short", "A host of the pool has less memory available than its reserve.")
 
@@ -326,9 +330,19 @@ def evaluate_host_short(
         elif available >= host.headroom_bytes:
             yield Finding(rule, POOL, FindingState.BETWEEN, text, key=host.node)
         else:
-            yield _finding_with_proposal(
+            relief = _choose_memory_relief(host, pool, snapshot, policy, history)
+            missing_bytes = int(host.headroom_bytes - available)
+            grown_units = _find_units_behind_shortage(host, missing_bytes)
+            advice = ""
+            causing_unit = ""
+            if grown_units:
+                text = f"{text}; {_describe_growth(grown_units)}"
+                advice = _advise_on_growth(grown_units, host.node, missing_bytes)
+                relief = Advise(advice) if isinstance(relief, Advise) else relief
+                causing_unit = grown_units[0].unit if host.node == snapshot.node else ""
+            finding = _finding_with_proposal(
                 rule,
-                _choose_memory_relief(host, pool, snapshot, policy, history),
+                relief,
                 text,
                 key=host.node,
                 severity="error",
@@ -338,6 +352,43 @@ def evaluate_host_short(
                 expected="the host has its reserve again",
                 verified_by="the pool's memory there is smaller and the host's available memory rises",
             )
+            yield dataclasses.replace(finding, causing_unit=causing_unit, further_advice=advice)
+
+
+def _find_units_behind_shortage(host: HostSnapshot, missing_bytes: int) -> Sequence[UnitMemory]:
+    """Returns the units whose growth explains the shortage, or else those that seem to leak; the most grown first.
+
+    Every engine grows a little as it warms up, which does not make it the cause of a large shortage.
+    """
+    grown_units = list_grown_units(host.units)
+    if sum(unit.grown_bytes for unit in grown_units) >= missing_bytes:
+        return grown_units
+    return [unit for unit in grown_units if unit.memory_bytes >= LEAK_FACTOR * (unit.ready_bytes or 0)]
+
+
+def _describe_growth(grown_units: Sequence[UnitMemory]) -> str:
+    """Returns the figures of the first unit, and the sum of the others."""
+    first, *others = grown_units
+    text = (
+        f"{first.unit} has grown by {format_size(first.grown_bytes)} to {format_size(first.memory_bytes)}"
+        " since it became ready"
+    )
+    if not others:
+        return text
+    others_bytes = sum(unit.grown_bytes for unit in others)
+    return f"{text}, and {pluralize(len(others), 'other unit')} by {format_size(others_bytes)}"
+
+
+def _advise_on_growth(grown_units: Sequence[UnitMemory], node: str, missing_bytes: int) -> str:
+    """Returns the advice to restart the most grown unit. A smaller pool would only give a leak more to take."""
+    name = unit_name(grown_units[0].unit)
+    advice = f"{name} may leak memory: kvtierctl restart {name} on {node} frees it"
+    unexplained_bytes = missing_bytes - sum(unit.grown_bytes for unit in grown_units)
+    if unexplained_bytes > 0:
+        return f"{advice}, but {format_size(unexplained_bytes)} more are missing, so see what else takes memory"
+    if len(grown_units) > 1:
+        return f"{advice}, and kvtierctl status --all there shows the others"
+    return advice
 
 
 def _choose_memory_relief(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvtierd.base.processes import SHIM_NAME
-from kvtierd.host.containers import container_pid
+from kvtierd.host.containers import container_pid, remembered_pid
 from kvtierd.plan.docker import container_of
 from kvtierd.units import procfs
 from kvtierd.units.systemd.files import is_in_service
@@ -18,6 +18,12 @@ def root_pid(argv: Sequence[str], main_pid: int | None) -> int | None:
     """
     container = container_of(argv)
     return main_pid if container is None else container_pid(*container)
+
+
+def known_root_pid(argv: Sequence[str], main_pid: int | None) -> int | None:
+    """Returns the same as ``root_pid`` without asking docker, so ``None`` until that has named a container's process."""
+    container = container_of(argv)
+    return main_pid if container is None else remembered_pid(*container)
 
 
 def unit_processes(unit_id: str, root: int | None, table: procfs.ProcessTable) -> procfs.ProcessTable:

@@ -168,3 +168,24 @@ def test_weights_count_as_replaced_only_after_an_update() -> None:
     recorded = (RECORDED / "metrics-storage-hit.txt").read_text()
     assert not observe(recorded).weights_replaced
     assert observe(recorded + '\nsglang:weight_load_duration_seconds{source="tensor"} 0.0\n').weights_replaced
+
+
+def test_draft_shares_are_read_only_for_replicas_that_draft() -> None:
+    # The accepted share, the accepted length and the length of a draft.
+    gauges = {"well": (0.8, 3.4, 4), "rejected": (0, 1, 4), "unreported": (0, 0, 0), "paused": (0, 1, 1)}
+    lines = []
+    for replica, (share, accept_length, draft_length) in gauges.items():
+        for rank in (0, 1):
+            labels = f'dp_rank="{replica}",tp_rank="{rank}"'
+            lines += [
+                f"sglang:spec_accept_rate{{{labels}}} {share}",
+                f"sglang:spec_accept_length{{{labels}}} {accept_length}",
+                f"sglang:spec_num_draft_tokens{{{labels}}} {draft_length}",
+                f'sglang:realtime_tokens_total{{{labels},mode="decode"}} 500',
+                f'sglang:realtime_tokens_total{{{labels},mode="prefill_compute"}} 9000',
+            ]
+    found = observe(scrape(*lines))
+    assert found.accepted_draft_shares == {"well": 0.8, "rejected": 0}
+    assert found.draft_tokens == {"well": 500, "rejected": 500}
+    without_drafter = observe((RECORDED / "metrics-backup.txt").read_text())
+    assert (without_drafter.draft_tokens, without_drafter.accepted_draft_shares) == (None, None)

@@ -185,3 +185,16 @@ vllm:request_success_total{finished_reason="error"} 3
 """
     observation = read_metrics(text)
     assert (observation.handed_over_tokens, observation.failed_handovers) == (520, 3)
+
+
+def test_draft_tokens_are_read_by_rank() -> None:
+    made = read_metrics(
+        'vllm:spec_decode_num_drafts_total{engine="0",model_name="m"} 100.0\n'
+        'vllm:spec_decode_num_draft_tokens_total{engine="0",model_name="m"} 300.0\n'
+        'vllm:spec_decode_num_draft_tokens_total{engine="1",model_name="m"} 30.0\n'
+        'vllm:spec_decode_num_accepted_tokens_total{engine="0",model_name="m"} 240.0\n'
+        'vllm:spec_decode_num_accepted_tokens_total{engine="1",model_name="m"} 0.0\n'
+        'vllm:spec_decode_num_accepted_tokens_per_pos_total{engine="0",model_name="m",position="0"} 90.0\n'
+    )
+    assert made.draft_tokens == {"0": 300, "1": 30}
+    assert made.accepted_draft_tokens == {"0": 240, "1": 0}

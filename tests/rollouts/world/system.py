@@ -119,6 +119,9 @@ class SimulatedSystem:
     def read_stat(self, pid):
         return self.process_table().get(pid)
 
+    def read_anonymous_bytes(self, pid):
+        return 0
+
     def processor_nanoseconds(self, pid):
         return int(self._host.clock.monotonic_seconds() * 1e6)
 

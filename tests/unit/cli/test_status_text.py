@@ -122,3 +122,21 @@ def test_the_pool_has_one_hit_rate_unless_all_figures_are_asked_for(monkeypatch)
     assert "in points: -27 at 1 GiB, +8 or more at 4 GiB, +8 or more at 8 GiB\n" in brief
     assert [rate for rate in ("55%", "56%") if rate in brief] == []
     assert [rate for rate in ("55%", "56%") if rate in full] == ["55%", "56%"]
+
+
+def test_only_the_full_status_has_the_units_memory():
+    gib = 1024**3
+    units = [
+        pb.Unit(id="kvtier-engine-a", kind="engine", state="ready", memory_bytes=9 * gib, ready_memory_bytes=7 * gib),
+        pb.Unit(id="kvtier-engine-b", kind="engine", state="ready", memory_bytes=gib, ready_memory_bytes=2 * gib),
+        pb.Unit(id="kvtier-engine-c", kind="engine", state="starting", memory_bytes=gib),
+        pb.Unit(id="kvtier-engine-d", kind="engine", state="stopped"),
+    ]
+
+    def rows(*, in_full):
+        lines = Console().render_lines(render(pb.StatusReply(units=units), in_full=in_full), pad=False)
+        texts = ["".join(segment.text for segment in line) for line in lines]
+        return [" ".join(text.split()[5:]) for text in texts if "engine-" in text]
+
+    assert rows(in_full=True) == ["9 GiB +2 GiB", "1 GiB -1 GiB", "1 GiB -", "- -"]
+    assert rows(in_full=False) == [""] * 4

@@ -138,6 +138,8 @@ def test_facts_there_and_back():
         {"ranks": [pb.OwnRank()] * 1025},
         {"engines": [pb.EngineIdentity()] * 65},
         {"memory": pb.HostMemory(holders=["x"] * 65)},
+        {"memory": pb.HostMemory(grown_units=[pb.GrownUnit()] * 65)},
+        {"memory": pb.HostMemory(grown_units=[pb.GrownUnit(unit="\x1b[2J")])},
         {"follower_halts": {f"e{number}": "why" for number in range(65)}},
         {"follower_halts": {"e": "\x1b[2J"}},
         {"engines": [pb.EngineIdentity(group="\x1b[2J")]},

@@ -18,6 +18,9 @@ from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.restart_queue import Restart, WaitReason
 from kvtierd.node.state import Node
 from kvtierd.plan.adjustments import AddedHolder, Adjustments
+from kvtierd.plan.unit_memory import UnitMemory
+from kvtierd.cli.policy import why_lines
+from kvtierd.cli.status_text import _decision_lines
 from kvtierd.policy.decider import Decider
 from kvtierd.policy.journal import ActionJournal
 from kvtierd.policy.proposals import DetachL3, RestartUnit
@@ -29,7 +32,7 @@ from tests.support.node_lab import (
     make_node,
     set_settings,
 )
-from tests.support.scenes import NOW, PRESSED, at, engine, policy, pool, snapshot
+from tests.support.scenes import NOW, PRESSED, at, engine, host, policy, pool, snapshot
 
 ONE, TEN, META = "kvtier-engine-e1", "kvtier-engine-e10", "kvtier-meta-main"
 FAILING = snapshot(
@@ -207,3 +210,21 @@ async def test_why_has_all_ways_out_of_a_halt(node: Node, controller: Any) -> No
         ways_out = " ".join((await verbs.why(unit, 1)).ways_out)
         assert ways_out == InOrder("kvtierctl rollback", "kvtierctl apply", "--ignore-halt engine-e1")
     assert not (await verbs.why("e10", 1)).ways_out
+
+
+async def test_advice_stands_in_no_sentence_for_actions(controller: RunningController, verbs: PolicyVerbs) -> None:
+    short = host(available_bytes=GIB, units=(UnitMemory(ONE, 40 * GIB, 7 * GIB),))
+    controller.decider = Decider(policy(short_hold=0.0))
+    for seconds in (0, 5):
+        controller.decider.step(at(NOW + seconds, snapshot(host=short)))
+    advice = "engine-e1 may leak memory: kvtierctl restart engine-e1 on a frees it"
+
+    for unit in ("", ONE):
+        lines = why_lines(await verbs.why(unit, 0), all_rules=False)
+        assert f"    advice: {advice}" in lines
+        assert "would" not in "\n".join(lines)
+    assert "host-short" not in {rule.rule for rule in (await verbs.why(TEN, 0)).rules}
+
+    status = status_message(node_state(decisions=verbs.decisions()))
+    assert not status.HasField("next_decision")
+    assert _decision_lines(status, in_full=True) == [f"last advice 10s ago, by the rule host-short: {advice}"]

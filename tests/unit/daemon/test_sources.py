@@ -27,6 +27,8 @@ from kvtierd.observe.snapshot import EngineIdentity, HostSnapshot
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.model import EnginePatch, EngineTalk, HttpCall, HugepagePlan, PoolPlan
+from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
+from kvtierd.plan.unit_memory import UnitMemory
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.client_recovery import MetaServiceState, PoolClient
 from kvtierd.pool.controller import PoolController
@@ -361,3 +363,23 @@ def test_an_engine_that_cannot_be_watched_has_a_problem_for_each_cause(engines, 
         ("engine.output-unreadable", ENGINE, "its driver fails"),
         ("engine.crash-unconfirmed", ENGINE, ""),
     ]
+
+
+async def test_grown_units_reach_the_master(whole, sources: Sources, node: Node) -> None:
+    join(node)
+    grown = UnitMemory(ENGINE, 9 * GIB, GIB)
+    units = (UnitMemory(HOLDER, GIB + MIB, GIB), UnitMemory(META_ID, GIB), grown)
+    facts = whole.add_facts(NodeFacts("b"), snapshot(host=host(units=units)))
+    peer(node, "b", memory=facts_from_wire(facts_to_wire(facts)).memory)
+    assert [each.units for each in sources.peers()] == [(grown,)]
+
+
+async def test_rejected_drafts_are_a_problem_and_a_figure_but_leave_the_engine_alone(engines, sources, node) -> None:
+    engines.scraper.problems.clear()
+    for step in range(30):
+        observation = EngineObservation(draft_tokens={"": 5000 * step}, accepted_draft_tokens={"": 4000 * min(step, 12)})
+        engines._record_sample(ENGINE, TimedObservation(observation, 10.0 * step, "1"))
+    assert [problem.code for problem in engines.problems()] == ["engine.drafts-rejected"]
+    assert [sample.engine.accepted_draft_share for sample in sources.engines()] == [0.0]
+    assert not node.supervisor.problems
+    assert not node.restarts.requests

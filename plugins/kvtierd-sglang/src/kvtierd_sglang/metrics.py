@@ -52,7 +52,12 @@ _WEIGHT_UPDATE: Final = "sglang:weight_load_duration_seconds"
 _UNFULFILLED: Final = "sglang:storage_prefetch_unfulfilled_tokens_total"
 # Exported from the start by a scheduler that has a storage backend, and by no other.
 _STORAGE: Final = (_UNFULFILLED, "sglang:prefetched_tokens_total")
-_PROGRESS: Final = (_PROMPT, _SCHEDULED, "sglang:generation_tokens_total", "sglang:realtime_tokens_total")
+_COMPUTED: Final = "sglang:realtime_tokens_total"  # by ``mode``, counted at each step
+_PROGRESS: Final = (_PROMPT, _SCHEDULED, "sglang:generation_tokens_total", _COMPUTED)
+# These gauges are of the last logged decode steps, and keep their values while the replica is idle.
+_ACCEPT_RATE: Final = "sglang:spec_accept_rate"
+_ACCEPT_LENGTH: Final = "sglang:spec_accept_length"  # at least 1; 0 before the first report, and without a drafter
+_DRAFT_LENGTH: Final = "sglang:spec_num_draft_tokens"  # with the one token that is no draft
 NAMES: Final = frozenset(
     {
         _PROMPT,
@@ -74,6 +79,9 @@ NAMES: Final = frozenset(
         _FAILED_HANDOVERS,
         _ABORTED,
         _WEIGHT_UPDATE,
+        _ACCEPT_RATE,
+        _ACCEPT_LENGTH,
+        _DRAFT_LENGTH,
         *_QUEUES,
         *_STORAGE,
         *_PROGRESS,
@@ -105,6 +113,7 @@ def observe(text: str) -> EngineObservation:
     memory_gib = min((s.value for s in samples.get(_KV_MEMORY, ())), default=None)
     progress = [sample for name in _PROGRESS for sample in samples.get(name, ())]
     device = _count_prefill_tokens(samples, "device_hit")
+    draft_shares = _accepted_draft_shares(samples)
     return EngineObservation(
         l1_query_tokens=prompt,
         l1_hit_tokens=l1,
@@ -141,7 +150,29 @@ def observe(text: str) -> EngineObservation:
         failed_handovers=_sum_over_replicas(samples.get(_FAILED_HANDOVERS, ())),
         aborted_requests=_sum_samples(samples, _ABORTED),
         weights_replaced=True if samples.get(_WEIGHT_UPDATE) else None,
+        # SGLang does not count its draft tokens.
+        draft_tokens=_count_decoded_tokens(samples, draft_shares) or None,
+        accepted_draft_shares=draft_shares or None,
     )
+
+
+def _accepted_draft_shares(samples: Mapping[str, list[Sample]]) -> dict[str, float]:
+    """Returns the latest share of each replica that drafts. The gauge is 0 for one that does not, too."""
+    accept_lengths = _largest_by_replica(samples.get(_ACCEPT_LENGTH, ()))
+    draft_lengths = _largest_by_replica(samples.get(_DRAFT_LENGTH, ()))
+    shares = {}
+    for replica, share in _largest_by_replica(samples.get(_ACCEPT_RATE, ())).items():
+        has_reported = accept_lengths.get(replica, 0) > 0
+        has_paused_drafts = draft_lengths.get(replica) == 1  # adaptive speculation can do that under load
+        if has_reported and not has_paused_drafts:
+            shares[replica] = share
+    return shares
+
+
+def _count_decoded_tokens(samples: Mapping[str, list[Sample]], replicas: Iterable[str]) -> dict[str, int]:
+    """Returns the tokens that each of these replicas has decoded."""
+    decoded = _largest_by_replica(s for s in samples.get(_COMPUTED, ()) if s.labels.get("mode") == "decode")
+    return {replica: int(decoded.get(replica, 0)) for replica in replicas}
 
 
 def _failed_transfer_tokens(samples: Mapping[str, list[Sample]]) -> int | None:
@@ -221,15 +252,18 @@ def _progress_by_replica(progress: Iterable[Sample], replicas: Iterable[str]) ->
 
 
 def _sum_over_replicas(samples: Iterable[Sample]) -> int | None:
-    """Returns the sum of each replica's largest sample; ``None`` without samples.
+    """Returns the sum of each replica's largest sample; ``None`` without samples."""
+    largest = _largest_by_replica(samples)
+    return int(sum(largest.values())) if largest else None
 
-    Ranks of one replica share its requests; replicas (dp_rank) have their own.
-    """
+
+def _largest_by_replica(samples: Iterable[Sample]) -> dict[str, float]:
+    """Returns each replica's largest sample. Its ranks share its requests; replicas (dp_rank) have their own."""
     largest: dict[str, float] = {}
     for sample in samples:
         replica = sample.labels.get("dp_rank", "")
         largest[replica] = max(largest.get(replica, 0.0), sample.value)
-    return int(sum(largest.values())) if largest else None
+    return largest
 
 
 def _count_missed_tokens(prompt: int | None, *hit_tokens: int | None) -> int | None:

@@ -31,6 +31,8 @@ _LOAD_KEYS: Final = "vllm:ascend_store_load_get_keys_total"
 _SAVING_REQUESTS: Final = "vllm:ascend_store_delayed_release_requests"
 _SAVING_BLOCKS: Final = "vllm:ascend_store_delayed_release_blocks"
 _PROGRESS: Final = ("vllm:prompt_tokens_total", "vllm:generation_tokens_total")
+_DRAFTED: Final = "vllm:spec_decode_num_draft_tokens_total"
+_ACCEPTED: Final = "vllm:spec_decode_num_accepted_tokens_total"
 _SLEEP: Final = "vllm:engine_sleep_state"
 _FINISHED: Final = "vllm:request_success_total"
 _HTTP: Final = "http_requests_total"
@@ -47,7 +49,7 @@ _MODEL_PATHS: Final = (
 _NAMES: Final = (
     _L1_QUERIES, _L1_HITS, _L3_QUERIES, _L3_HITS, _USED, _RUNNING, _WAITING, _INFO, _TTFT,
     _LOAD, _LOAD_KEYS, _SAVING_REQUESTS, _SAVING_BLOCKS, _SLEEP, _FINISHED, _HTTP, *_PROGRESS,
-    _TTFT_COUNT, _TTFT_SUM, _SOURCES, _REASONS,
+    _TTFT_COUNT, _TTFT_SUM, _SOURCES, _REASONS, _DRAFTED, _ACCEPTED,
 )  # fmt: skip
 
 
@@ -63,10 +65,7 @@ def read_metrics(text: str) -> EngineObservation:
     if "vllm:" not in text:
         raise ValueError("no vllm: metrics in the answer: is this the engine's /metrics?")
     samples = read_samples(text, _NAMES)
-    progress: dict[str, int] = {}
-    for sample in (sample for name in _PROGRESS for sample in samples.get(name, ())):
-        rank = sample.labels.get("engine", "")
-        progress[rank] = progress.get(rank, 0) + int(sample.value)
+    progress = _sum_by_rank(samples, *_PROGRESS)
     asleep = any(s.labels.get("sleep_state") == "awake" and not s.value for s in samples.get(_SLEEP, ()))
     external_tokens = _sum_samples(samples, _SOURCES, source="external_kv_transfer")
     return EngineObservation(
@@ -100,7 +99,18 @@ def read_metrics(text: str) -> EngineObservation:
         # vLLM does not tell its connectors apart. These two are read only for a decode engine.
         handed_over_tokens=external_tokens,
         failed_handovers=_sum_samples(samples, _FINISHED, finished_reason="error"),
+        draft_tokens=_sum_by_rank(samples, _DRAFTED) or None,
+        accepted_draft_tokens=_sum_by_rank(samples, _ACCEPTED) or None,
     )
+
+
+def _sum_by_rank(samples: Mapping[str, list[Sample]], *names: str) -> dict[str, int]:
+    """Returns the sum of these metrics for each data-parallel engine."""
+    sums: dict[str, int] = {}
+    for sample in (sample for name in names for sample in samples.get(name, ())):
+        rank = sample.labels.get("engine", "")
+        sums[rank] = sums.get(rank, 0) + int(sample.value)
+    return sums
 
 
 def _count_failed_requests(samples: Mapping[str, list[Sample]]) -> int | None:
