@@ -71,8 +71,8 @@ def why(
     It also names the settings that were changed last. Without the daemon, the text shows the stored events.
 
     JSON: unit, state, reason; rules [{rule, about, state, sees, verdict, next_in_seconds, would, advice}];
-    actions [{id, at, ended, rule, target, what, why, precondition, state, outcome, undo, node, step}]; events; restarts; ways_out (of a halt);
-    workers as in status;
+    actions [{id, at, ended, rule, target, what, why, precondition, state, outcome, undo, node, step}]; events;
+    restarts; ways_out (of a halt); workers as in status;
     settings_changes [{at, settings [{key, old, new}]}].
     """
 
@@ -301,7 +301,9 @@ def replay_lines(played: SimulationResult) -> list[str]:
     lines = [f"{played.snapshots} snapshots over {format_duration((played.last_seconds or 0.0) - first)}"]
     for decided in played.decided:
         label = "advice: " if decided.proposal.is_advice else ""
-        lines.append(f"after {format_duration(decided.at_seconds - first)}: {label}{decided.proposal.action.text}")
+        lines.append(
+            f"after {format_duration(decided.at_seconds - first)}: {label}{decided.proposal.action.text}"
+        )
         lines.append(f"    because {decided.proposal.rule}: {decided.proposal.reason}")
     if not played.decided:
         lines.append("nothing would have been done")

@@ -159,6 +159,7 @@ class DraftWatch:
                 f"{unit_id} accepts {lowest.share:.0%} of its draft tokens{where}, down from"
                 f" {lowest.reference_share:.0%}, so it generates more slowly",
                 cause="its drafter or its cache has gone wrong, unless the prompts have changed",
-                hint=f"check its answers, and run kvtierctl restart {name}; if that recurs, turn its speculative decoding off",
+                hint=f"check its answers, and run kvtierctl restart {name};"
+                " if that recurs, turn off its speculative decoding",
                 unit=unit_id,
             )

@@ -173,7 +173,9 @@ class Decider:
             proposal = finding.proposal
             if kind and proposal and now - self._problem_since[finding.name] >= hold_seconds:
                 hint = "; ".join(filter(None, (finding.advice, _describe_remedy(proposal))))
-                self._problems.append(kind(proposal.reason, hint=hint, unit=finding.causing_unit, subject=finding.key))
+                self._problems.append(
+                    kind(proposal.reason, hint=hint, unit=finding.causing_unit, subject=finding.key)
+                )
 
     def why_rule_waits(self, rule: str) -> str:
         """Returns the first verdict that keeps a proposal of this rule from firing.
@@ -189,9 +191,7 @@ class Decider:
         """Returns the explanation of the waiting action that would fire first if nothing changed, or ``None``."""
         actions = [e for e in self._explanations if e.proposal is not None and not e.proposal.is_advice]
         waiting = [
-            e
-            for e in actions
-            if e.next_seconds is not None and e.state == FindingState.HOLDS and not e.fires
+            e for e in actions if e.next_seconds is not None and e.state == FindingState.HOLDS and not e.fires
         ]
         return min(waiting, key=lambda e: e.next_seconds or 0.0, default=None)
 

@@ -385,7 +385,9 @@ def _advise_on_growth(grown_units: Sequence[UnitMemory], node: str, missing_byte
     advice = f"{name} may leak memory: kvtierctl restart {name} on {node} frees it"
     unexplained_bytes = missing_bytes - sum(unit.grown_bytes for unit in grown_units)
     if unexplained_bytes > 0:
-        return f"{advice}, but {format_size(unexplained_bytes)} more are missing, so see what else takes memory"
+        return (
+            f"{advice}, but {format_size(unexplained_bytes)} more are missing, so see what else takes memory"
+        )
     if len(grown_units) > 1:
         return f"{advice}, and kvtierctl status --all there shows the others"
     return advice

@@ -127,8 +127,16 @@ def test_the_pool_has_one_hit_rate_unless_all_figures_are_asked_for(monkeypatch)
 def test_only_the_full_status_has_the_units_memory():
     gib = 1024**3
     units = [
-        pb.Unit(id="kvtier-engine-a", kind="engine", state="ready", memory_bytes=9 * gib, ready_memory_bytes=7 * gib),
-        pb.Unit(id="kvtier-engine-b", kind="engine", state="ready", memory_bytes=gib, ready_memory_bytes=2 * gib),
+        pb.Unit(
+            id="kvtier-engine-a",
+            kind="engine",
+            state="ready",
+            memory_bytes=9 * gib,
+            ready_memory_bytes=7 * gib,
+        ),
+        pb.Unit(
+            id="kvtier-engine-b", kind="engine", state="ready", memory_bytes=gib, ready_memory_bytes=2 * gib
+        ),
         pb.Unit(id="kvtier-engine-c", kind="engine", state="starting", memory_bytes=gib),
         pb.Unit(id="kvtier-engine-d", kind="engine", state="stopped"),
     ]

@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 
 from kvtierd.base.state_formats import ADJUSTMENTS
+from kvtierd.cli.policy import why_lines
+from kvtierd.cli.status_text import _decision_lines
 from kvtierd.daemon.report import status_message
 from kvtierd.daemon.verbs import policy as policy_verbs
 from kvtierd.daemon.verbs.policy import PolicyVerbs
@@ -19,8 +21,6 @@ from kvtierd.node.restart_queue import Restart, WaitReason
 from kvtierd.node.state import Node
 from kvtierd.plan.adjustments import AddedHolder, Adjustments
 from kvtierd.plan.unit_memory import UnitMemory
-from kvtierd.cli.policy import why_lines
-from kvtierd.cli.status_text import _decision_lines
 from kvtierd.policy.decider import Decider
 from kvtierd.policy.journal import ActionJournal
 from kvtierd.policy.proposals import DetachL3, RestartUnit
@@ -212,7 +212,9 @@ async def test_why_has_all_ways_out_of_a_halt(node: Node, controller: Any) -> No
     assert not (await verbs.why("e10", 1)).ways_out
 
 
-async def test_advice_stands_in_no_sentence_for_actions(controller: RunningController, verbs: PolicyVerbs) -> None:
+async def test_advice_stands_in_no_sentence_for_actions(
+    controller: RunningController, verbs: PolicyVerbs
+) -> None:
     short = host(available_bytes=GIB, units=(UnitMemory(ONE, 40 * GIB, 7 * GIB),))
     controller.decider = Decider(policy(short_hold=0.0))
     for seconds in (0, 5):

@@ -12,6 +12,7 @@ import pytest
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
 from kvtierd.cluster.peers.link import PeerLink
+from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
 from kvtierd.daemon.export.families import metric_families
 from kvtierd.daemon.sources import NodeSources
 from kvtierd.engines.guards import GuardWatch
@@ -27,7 +28,6 @@ from kvtierd.observe.snapshot import EngineIdentity, HostSnapshot
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.model import EnginePatch, EngineTalk, HttpCall, HugepagePlan, PoolPlan
-from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
 from kvtierd.plan.unit_memory import UnitMemory
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.client_recovery import MetaServiceState, PoolClient
@@ -374,10 +374,14 @@ async def test_grown_units_reach_the_master(whole, sources: Sources, node: Node)
     assert [each.units for each in sources.peers()] == [(grown,)]
 
 
-async def test_rejected_drafts_are_a_problem_and_a_figure_but_leave_the_engine_alone(engines, sources, node) -> None:
+async def test_rejected_drafts_are_a_problem_and_a_figure_but_leave_the_engine_alone(
+    engines, sources, node
+) -> None:
     engines.scraper.problems.clear()
     for step in range(30):
-        observation = EngineObservation(draft_tokens={"": 5000 * step}, accepted_draft_tokens={"": 4000 * min(step, 12)})
+        observation = EngineObservation(
+            draft_tokens={"": 5000 * step}, accepted_draft_tokens={"": 4000 * min(step, 12)}
+        )
         engines._record_sample(ENGINE, TimedObservation(observation, 10.0 * step, "1"))
     assert [problem.code for problem in engines.problems()] == ["engine.drafts-rejected"]
     assert [sample.engine.accepted_draft_share for sample in sources.engines()] == [0.0]

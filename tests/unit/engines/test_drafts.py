@@ -32,7 +32,11 @@ class DraftingEngine:
             for rank, share in gauges.items():
                 self.drafted[rank] = self.drafted.get(rank, 0) + 5 * tokens_per_second
                 self.accepted[rank] = self.accepted.get(rank, 0) + round(5 * tokens_per_second * share)
-            figures = {"accepted_draft_shares": gauges} if self.has_gauge else {"accepted_draft_tokens": self.accepted}
+            figures = (
+                {"accepted_draft_shares": gauges}
+                if self.has_gauge
+                else {"accepted_draft_tokens": self.accepted}
+            )
             observation = EngineObservation(draft_tokens=self.drafted, **figures)
             self.watch.run_round()
             self.watch.record_sample(ENGINE, TimedObservation(observation, self.now_seconds, self.instance))
@@ -60,7 +64,9 @@ def test_a_collapse_is_a_problem_until_the_share_recovers(engine):
     engine.run(100, 0.0)
     (problem,) = engine.problems
     assert (problem.code, problem.unit) == ("engine.drafts-rejected", ENGINE)
-    assert problem.text == InOrder(ENGINE, "0% of its draft tokens, down from 80%", "kvtierctl restart engine-e")
+    assert problem.text == InOrder(
+        ENGINE, "0% of its draft tokens, down from 80%", "kvtierctl restart engine-e"
+    )
     assert engine.share == 0
     engine.run(7200, 0.0)
     assert [each.message for each in engine.problems] == [Mentions("down from 80%")]

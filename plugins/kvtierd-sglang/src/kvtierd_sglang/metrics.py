@@ -56,7 +56,9 @@ _COMPUTED: Final = "sglang:realtime_tokens_total"  # by ``mode``, counted at eac
 _PROGRESS: Final = (_PROMPT, _SCHEDULED, "sglang:generation_tokens_total", _COMPUTED)
 # These gauges are of the last logged decode steps, and keep their values while the replica is idle.
 _ACCEPT_RATE: Final = "sglang:spec_accept_rate"
-_ACCEPT_LENGTH: Final = "sglang:spec_accept_length"  # at least 1; 0 before the first report, and without a drafter
+_ACCEPT_LENGTH: Final = (
+    "sglang:spec_accept_length"  # at least 1; 0 before the first report, and without a drafter
+)
 _DRAFT_LENGTH: Final = "sglang:spec_num_draft_tokens"  # with the one token that is no draft
 NAMES: Final = frozenset(
     {
