@@ -18,7 +18,9 @@ from kvtierd.units.memory import UnitMemoryReader, UnitRoot
 from kvtierd.units.ownership.processes import known_root_pid
 from kvtierd.units.views import UnitView
 
-SAMPLE_SECONDS: Final = 30.0
+SAMPLE_SECONDS: Final = (
+    20.0  # below the default of [policy] short_hold, so that a shortage is judged by a sample from within it
+)
 
 
 class _ReadyMemory(Record):

@@ -222,9 +222,8 @@ class Decider:
         name = finding.name
         if finding.state in {FindingState.UNKNOWN, FindingState.CLEAR}:
             self._holding_since.pop(name, None)
-            if finding.state == FindingState.CLEAR and name in self.limits.advice:
-                given = self.limits.advice[name]
-                self.limits.advice[name] = GivenAdvice(given.at_seconds, over=True)
+            if finding.state == FindingState.CLEAR:
+                self.limits.end_advice(name)
             verdict = "not known" if finding.state == FindingState.UNKNOWN else "no reason to act"
             return self._build_explanation(finding, verdict)
         if finding.state == FindingState.BETWEEN:
@@ -241,7 +240,7 @@ class Decider:
             )
         hold = rule.hold_seconds(self.policy)
         if finding.proposal.is_advice:
-            blocked = self.limits.why_no_advice(name, now)
+            blocked = self.limits.why_no_advice(finding.advice_name, now)
         else:
             blocked = self.limits.why_not_act(finding.proposal, rule, now, context, snapshot.master)
         due = since + hold
@@ -280,7 +279,7 @@ class Decider:
         self.limits.next_id += 1
         self._holding_since.pop(finding.name, None)
         if proposal.is_advice:
-            self.limits.advice[finding.name] = GivenAdvice(now)
+            self.limits.advice[finding.advice_name] = GivenAdvice(now)
             self.last = Decision(now, proposal, ActionState.SAID)
         else:
             self.limits.record_start(proposal, now)

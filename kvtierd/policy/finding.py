@@ -42,6 +42,7 @@ class Finding:
             ``None`` for a lesser finding, and where the unit's or the pool's state names the cause.
         causing_unit: The unit of this node that has brought the condition about, if that is not the target.
         further_advice: What the operator should do although the rule acts.
+        advice_topic: Sets advice apart that must not wait because other advice was given for this finding.
     """
 
     rule: str
@@ -55,6 +56,7 @@ class Finding:
     problem_kind: ProblemKind | None = None
     causing_unit: str = ""
     further_advice: str = ""
+    advice_topic: str = ""
 
     @classmethod
     def proposing(cls, proposal: Proposal, *, text: str = "", key: str = "") -> Finding:
@@ -67,6 +69,12 @@ class Finding:
         if self.proposal is not None and self.proposal.is_advice:
             return self.proposal.action.text
         return self.further_advice
+
+    @property
+    def advice_name(self) -> tuple[str, str]:
+        """The ``name``, with the topic after a slash if there is one. Advice of one name is not repeated soon."""
+        rule, key = self.name
+        return (rule, f"{key}/{self.advice_topic}" if self.advice_topic else key)
 
     @property
     def name(self) -> tuple[str, str]:

@@ -100,7 +100,7 @@ class ActionLimits:
         self.charged: list[ChargedAction] = []
         self.pending: dict[int, PendingAction] = {}
         self.failures: dict[tuple[str, str], int] = {}  # (rule, target) -> failed in a row
-        self.advice: dict[tuple[str, str], GivenAdvice] = {}  # a finding's name -> when
+        self.advice: dict[tuple[str, str], GivenAdvice] = {}  # a finding's ``advice_name`` -> when
         self.next_id = 1
         self.quiet_until_seconds = 0.0  # no actions until then: the saved state was lost
 
@@ -159,6 +159,12 @@ class ActionLimits:
         self.advice = {name: a for name, a in self.advice.items() if now - a.at_seconds < keep}
 
     # -- checks
+
+    def end_advice(self, name: tuple[str, str]) -> None:
+        """Marks the advice for the finding of this name as over, on every topic."""
+        for (rule, key), given in self.advice.items():
+            if name in {(rule, key), (rule, key.rpartition("/")[0])}:
+                self.advice[rule, key] = GivenAdvice(given.at_seconds, over=True)
 
     def why_no_advice(self, name: tuple[str, str], now: float) -> BlockReason | None:
         """Returns why a finding's advice is not repeated yet; ``None`` if it may be given.

@@ -6,6 +6,7 @@ and the weights in the page cache. A cgroup would count those, and only units un
 
 from __future__ import annotations
 
+import functools
 import os
 import re
 from collections.abc import Iterable
@@ -16,6 +17,7 @@ from kvtierd.base.system_calls import system_call
 from kvtierd.quantities import MIB
 from kvtierd.units import procfs
 from kvtierd.units.ownership.processes import unit_processes
+from kvtierd.units.systemd.files import read_cgroups
 
 # Without hugepages, MemFabric takes anonymous memory for a rank, fills it at once, and maps it between these addresses.
 POOL_ADDRESSES: Final = range(0x2800_0000_0000, 0x5400_0000_0000)
@@ -47,10 +49,11 @@ class UnitMemoryReader:
     def read_units(self, roots: Iterable[UnitRoot]) -> dict[str, int]:
         """Returns the bytes of each unit whose root process lives."""
         table = procfs.process_table()
+        cgroups_of = functools.cache(read_cgroups)  # each unit under systemd asks for those of all services
         pool_readings = {}
         unit_bytes: dict[str, int] = {}
         for root in roots:
-            for process in unit_processes(root.unit_id, root.pid, table).values():
+            for process in unit_processes(root.unit_id, root.pid, table, cgroups_of).values():
                 anonymous_bytes = read_anonymous_bytes(process.pid)
                 key = (process.pid, process.start_ticks)
                 reading = self._pool_readings.get(key, _PoolReading())

@@ -334,12 +334,12 @@ def evaluate_host_short(
             missing_bytes = int(host.headroom_bytes - available)
             grown_units = _find_units_behind_shortage(host, missing_bytes)
             advice = ""
-            causing_unit = ""
+            grown_unit = ""
             if grown_units:
                 text = f"{text}; {_describe_growth(grown_units)}"
                 advice = _advise_on_growth(grown_units, host.node, missing_bytes)
                 relief = Advise(advice) if isinstance(relief, Advise) else relief
-                causing_unit = grown_units[0].unit if host.node == snapshot.node else ""
+                grown_unit = grown_units[0].unit
             finding = _finding_with_proposal(
                 rule,
                 relief,
@@ -352,7 +352,12 @@ def evaluate_host_short(
                 expected="the host has its reserve again",
                 verified_by="the pool's memory there is smaller and the host's available memory rises",
             )
-            yield dataclasses.replace(finding, causing_unit=causing_unit, further_advice=advice)
+            yield dataclasses.replace(
+                finding,
+                causing_unit=grown_unit if host.node == snapshot.node else "",
+                further_advice=advice,
+                advice_topic=grown_unit,
+            )
 
 
 def _find_units_behind_shortage(host: HostSnapshot, missing_bytes: int) -> Sequence[UnitMemory]:

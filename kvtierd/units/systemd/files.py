@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from kvtierd.base.processes import SLICE
@@ -34,12 +34,18 @@ def pids_under_systemd(
     return pids_by_unit
 
 
-def is_in_service(pid: int, unit_id: str = "") -> bool:
+def read_cgroups(pid: int) -> str:
+    """Returns the lines that name a process's cgroups; "" if the process has ended."""
+    try:
+        return Path(f"/proc/{pid}/cgroup").read_text()
+    except OSError:
+        return ""
+
+
+def is_in_service(pid: int, unit_id: str = "", cgroups_of: Callable[[int], str] = read_cgroups) -> bool:
     """Returns whether a process is in the cgroup of this unit; without ``unit_id``, of any unit of any kvtierd."""
     group = unit_id + SUFFIX if unit_id else "kvtier-"
-    with contextlib.suppress(OSError):
-        return f"/{SLICE}/{group}" in Path(f"/proc/{pid}/cgroup").read_text()
-    return False
+    return f"/{SLICE}/{group}" in cgroups_of(pid)
 
 
 def _read_unit_owner(file: Path) -> str | None:

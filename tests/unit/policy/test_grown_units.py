@@ -7,7 +7,7 @@ from kvtierd.policy.decider import Decider
 from kvtierd.policy.proposals import RemoveHolder
 from kvtierd.policy.recording import format_snapshot_line, parse_snapshot_line
 from tests.support.mentions import InOrder, Mentions
-from tests.support.scenes import GIB, host, policy, snapshot
+from tests.support.scenes import GIB, NOW, at, host, policy, snapshot
 
 ENGINE = "kvtier-engine-x"
 LEAKING = UnitMemory(ENGINE, 40 * GIB, 7 * GIB)
@@ -81,6 +81,19 @@ def test_a_holder_is_still_taken_back_and_the_reason_says_for_whom():
     assert proposal.reason == Mentions(f"{ENGINE} has grown by 33 GiB")
     (problem,) = decider.problems()
     assert problem.hint == InOrder("restart engine-x", "kvtier-pool-added-0")
+
+
+def test_advice_on_a_grown_unit_does_not_wait_for_earlier_advice_and_is_repeated_only_after_relief():
+    decider = Decider(policy(short_hold=0.0))
+
+    def advice_at(seconds, scene):
+        return [proposal.action.text for proposal in decider.step(at(NOW + seconds, snapshot(host=scene)))]
+
+    assert advice_at(0, short_host()) == [Mentions("[pool] dram")]
+    assert advice_at(10, short_host(LEAKING)) == [Mentions("restart engine-x")]
+    assert advice_at(3000, short_host(LEAKING)) == []
+    assert advice_at(3010, host()) == []
+    assert advice_at(3020, short_host(LEAKING)) == [Mentions("restart engine-x")]
 
 
 def test_a_recording_keeps_the_units():

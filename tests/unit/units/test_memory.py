@@ -6,6 +6,8 @@ import sys
 
 import pytest
 
+from kvtierd.base.processes import Stat
+from kvtierd.units import memory, procfs
 from kvtierd.units.memory import UnitMemoryReader, UnitRoot, count_anonymous_pool_bytes
 
 MIB = 1024**2
@@ -61,6 +63,24 @@ def test_what_a_unit_takes_counts_unless_it_is_the_pools(way, counted_mib):
         assert after["other"] == pytest.approx(before["other"], abs=MIB)
         assert reader.read_units(roots)[UNIT] == pytest.approx(after[UNIT], abs=MIB)
     assert reader.read_units(roots) == {}
+
+
+def test_units_under_systemd_have_their_orphans_and_a_sample_reads_each_cgroup_once(monkeypatch):
+    # Unit N has the main process 100 + N, and the orphan 200 + N in a session of its own.
+    pids = [*range(100, 164), *range(200, 264)]
+    table = {pid: Stat(pid, "python", "S", ppid=1, session=pid, start_ticks=1) for pid in pids}
+    asked = []
+
+    def read_cgroups(pid):
+        asked.append(pid)
+        return f"0::/kvtierd.slice/kvtier-engine-{pid % 100}.service"
+
+    monkeypatch.setattr(procfs, "process_table", lambda: table)
+    monkeypatch.setattr(memory, "read_cgroups", read_cgroups)
+    monkeypatch.setattr(memory, "read_anonymous_bytes", lambda _pid: MIB)
+    roots = [UnitRoot(f"kvtier-engine-{number}", 100 + number) for number in range(64)]
+    assert UnitMemoryReader().read_units(roots) == {root.unit_id: 2 * MIB for root in roots}
+    assert sorted(asked) == pids
 
 
 @pytest.mark.parametrize(
