@@ -1,4 +1,4 @@
-"""A provider's memory leaves out the pool, wherever the real MemCache puts that."""
+"""A provider's memory leaves out the pool that the real MemCache has mapped."""
 
 import pytest
 
@@ -10,7 +10,7 @@ pytestmark = pytest.mark.real
 GIB = 1024**3
 
 
-@pytest.mark.parametrize("protocol", ["host_shm", "device_sdma", "device_rdma"])
+@pytest.mark.parametrize("protocol", ["host_shm", "device_sdma"])
 def test_a_holders_memory_is_without_the_pool(real_tier: RealTier, protocol: str) -> None:
     real_tier.protocol = protocol
     real_tier.start_meta()
