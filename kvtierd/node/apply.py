@@ -87,6 +87,7 @@ class SettingsApplier:
         entry: Checks a change of ``[cluster]``, and keeps it out of the plan while the daemon has the old values.
         preview_moves: Returns why engines that trade ports or devices would be deadlocked, by unit, and notes on order.
         gateway_keys: Knows what the running gateway was started with.
+        has_gate_turned_off: Returns whether the reuse gate has turned itself off.
 
     Attributes:
         seen_dies: How many NPUs the last attempt found; ``None`` before the first, and in emulation.
@@ -106,6 +107,7 @@ class SettingsApplier:
         gateway_keys: GatewayKeys | None = None,
         units_to_retry: Callable[[], Collection[str]] = tuple,
         preview_moves: PreviewMoves = lambda *_: ({}, []),
+        has_gate_turned_off: Callable[[], bool] = bool,
     ) -> None:
         self._units_to_retry = units_to_retry
         self._gateway_keys = gateway_keys
@@ -126,7 +128,9 @@ class SettingsApplier:
         self._requested_copies: tuple[FileCopy, ...] = ()
         self._inventory_gaps = 0  # of the plan in force, see ``CandidatePlan``
         self._planner = CandidatePlanner(node, self._entry, self._adjustments_file, refresh_workers)
-        self._changes = ChangeDescriber(node, workers, names_lost, preview_moves, why_halted)
+        self._changes = ChangeDescriber(
+            node, workers, names_lost, preview_moves, why_halted, has_gate_turned_off
+        )
         self._hugepages = PlanHugepages(node)
 
     @property

@@ -12,6 +12,7 @@ import time
 import pytest
 
 from kvtierd.endpoint.gate.list_status import ListStatus
+from kvtierd.plan.memcache.batch_limit import BATCH_LIMIT_KEY
 from tests.support import full_pool
 from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.demo_node import endpoint_status
@@ -72,8 +73,8 @@ async def overload(lab, switch):
     crowd = Crowd(RANKS, blocks=300)
     notes = set()
 
-    async def gate():
-        return (await asyncio.to_thread(endpoint_status, master))["gate"]
+    async def has_turned_off():
+        return "tier.gate-off" in await asyncio.to_thread(full_pool.event_kinds, master)
 
     def save(seconds):
         return crowd.save(seconds, keys_per_second=9000, keys_a_call=128, writers=WRITERS)
@@ -88,13 +89,13 @@ async def overload(lab, switch):
         await save(3)
         switch.unlink()
         await asyncio.sleep(15)
-        assert (await gate())["on"], "a burst has turned it off"
+        assert not await has_turned_off(), "a burst has turned it off"
 
         switch.touch()
         saving = asyncio.create_task(save(300))
         deadline = time.monotonic() + 120
-        while (await gate())["on"]:
-            assert time.monotonic() < deadline, await gate()
+        while not await has_turned_off():
+            assert time.monotonic() < deadline, notes
             notes.update((await asyncio.to_thread(status_of, master))["notes"])
             await asyncio.sleep(1)
         saved_before = crowd.counts["saved keys"]
@@ -125,6 +126,10 @@ def test_an_overloaded_gate_steps_aside_without_a_refused_save_and_a_crash_then_
         assert on_master["problems"] == [InOrder("turned itself off", "master a", "restart endpoint")]
         assert on_follower["problems"] == [InOrder("master a", "turned itself off")]
         assert "tier.saves-refused" not in full_pool.event_kinds(master)
+
+        master.write_drop_in("limit", {"meta": {"conf": {BATCH_LIMIT_KEY: "512"}}})
+        dry_run = json.loads(master.kvtierctl("apply", "--dry-run", "--json").stdout)
+        assert (dry_run["stale_units"], dry_run["cached_blocks"]) == (["kvtier-meta-main"], "lost")
 
         wait_until(lambda: saves_own_keys(client), 120, "the pool has forgotten the simulated providers")
         full_pool.kill_metaservice(master)

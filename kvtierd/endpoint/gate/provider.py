@@ -10,6 +10,7 @@ from collections.abc import Hashable, Sequence
 from kvtierd.endpoint.gate.ledger import ClaimLedger
 from kvtierd.endpoint.gate.list_status import ListStatus, encode_notice
 from kvtierd.endpoint.gate.outbox import FrameOutbox
+from kvtierd.endpoint.gate.ranges import RangeBudget
 from kvtierd.memcache import framing, key_lists
 from kvtierd.memcache.framing import Frame, Opcode
 from kvtierd.memcache.key_lists import REMOVE, Entry
@@ -54,10 +55,12 @@ class Provider:
         is_known_outdated: Its endpoint has confirmed that record, so no later gate will take the list.
     """
 
-    def __init__(self, link: Hashable, rank: int, outbox: FrameOutbox, *, takes_notices: bool) -> None:
+    def __init__(
+        self, link: Hashable, rank: int, outbox: FrameOutbox, budget: RangeBudget, *, takes_notices: bool
+    ) -> None:
         self.link = link
         self.rank = rank
-        self.ledger = ClaimLedger()
+        self.ledger = ClaimLedger(budget)
         self.mounted_at = math.inf
         self.is_paused = False
         self.is_guarded = False
@@ -187,9 +190,8 @@ class Provider:
         for position in reversed(self.ledger.begin_changes(changes)):
             operation, _ = changes.pop(position)
             # The success of an addition would tell the MetaService that the block is on the provider's SSD.
-            left_out.append(
-                (position, framing.RESULT_OK if operation == REMOVE else framing.RESULT_NOT_FOUND)
-            )
+            result = framing.RESULT_OK if operation == REMOVE else framing.RESULT_NOT_FOUND
+            left_out.append((position, result))
         change = _PendingChange(sequence, len(changes), now, True, left_out)
         if not changes:
             self._outbox.queue_for_server(self.link, change.build_answer(()))

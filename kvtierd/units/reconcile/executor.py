@@ -28,7 +28,7 @@ from kvtierd.units.unit_state import (
     UnitState,
 )
 
-MAX_CONCURRENT_STARTS = 4
+MAX_CONCURRENT_STARTS = 4  # also the most engines of a node that restart with one change
 AroundStop = Callable[[UnitSpec], AbstractAsyncContextManager[None]]
 PrepareInPlace = Callable[[UnitSpec], Awaitable[Callable[[], None]]]
 FATAL_CODES = frozenset({"unit.exec", "engine.weights-changing"})  # a start is not tried again after these
@@ -172,7 +172,7 @@ class UnitExecutor:
         spec = managed.spec
         process = managed.process
         reason = managed.restart_requested
-        error_is_outdated = not managed.running or managed.failed_restart_digest != managed.spec_digest
+        error_is_outdated = not managed.running or managed.failed_restart_digest != managed.spec.digest
         if managed.failed_restart_digest and error_is_outdated:
             self._set_restart_error(managed, spec, None)
         if reason is None or process is None or managed.busy or managed.in_place_declined:
