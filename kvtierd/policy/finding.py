@@ -40,6 +40,9 @@ class Finding:
         until_seconds: Until when, where that is known.
         problem_kind: What the status reports once it has held for the rule's hold time, whether or not the rule may act.
             ``None`` for a lesser finding, and where the unit's or the pool's state names the cause.
+        causing_unit: The unit of this node that has brought the condition about, if that is not the target.
+        further_advice: What the operator should do although the rule acts.
+        advice_topic: Sets advice apart that must not wait because other advice was given for this finding.
     """
 
     rule: str
@@ -51,11 +54,27 @@ class Finding:
     waiting: str = ""
     until_seconds: float | None = None
     problem_kind: ProblemKind | None = None
+    causing_unit: str = ""
+    further_advice: str = ""
+    advice_topic: str = ""
 
     @classmethod
     def proposing(cls, proposal: Proposal, *, text: str = "", key: str = "") -> Finding:
         """Returns a finding that holds for the proposal's rule and target. ``text`` is by default its reason."""
         return cls(proposal.rule, proposal.target, FindingState.HOLDS, text or proposal.reason, proposal, key)
+
+    @property
+    def advice(self) -> str:
+        """What the operator can do, or ""."""
+        if self.proposal is not None and self.proposal.is_advice:
+            return self.proposal.action.text
+        return self.further_advice
+
+    @property
+    def advice_name(self) -> tuple[str, str]:
+        """The ``name``, with the topic after a slash if there is one. Advice of one name is not repeated soon."""
+        rule, key = self.name
+        return (rule, f"{key}/{self.advice_topic}" if self.advice_topic else key)
 
     @property
     def name(self) -> tuple[str, str]:
