@@ -17,14 +17,15 @@ from kvtierd.importing.found_engine import FoundEngine, unknown_input_error
 from kvtierd.importing.holders import count_holder_bytes
 from kvtierd.importing.meta import choose_meta_runner, meta_user_remarks
 from kvtierd.importing.plain_scripts import remove_planned_options
-from kvtierd.importing.pool import convert_pool_confs, dram_bytes_per_rank, parse_conf_values, proposed_dram
+from kvtierd.importing.pool import convert_pool_confs, dram_bytes_per_rank, parse_conf_values
+from kvtierd.importing.pool_size import PoolProposal, propose_pool
 from kvtierd.importing.ranks import compare_ports, join_ranks
 from kvtierd.importing.rights import restrict_to_author, sanitize_for_inventory
 from kvtierd.node.planning.inputs import plan_for
 from kvtierd.node.planning.writable_programs import with_program_warnings
 from kvtierd.plan.environment import find_start_environment, is_search_path, normalize_cann_home
 from kvtierd.plan.inventory import Inventory, Npu, NumaNode
-from kvtierd.plan.model import NodePlan
+from kvtierd.plan.model import NodePlan, Refusal
 from kvtierd.plan.runner.device_files import die_paths, driver_number, driver_numbers
 from kvtierd.plan.units import engine_id
 from kvtierd.plan.validation.card_numbers import claimed_dies
@@ -106,9 +107,14 @@ def import_engines(
     convert_to_logical_devices(engines, host.npus)
     set_cpus_from_numa_nodes(engines, host.numa_nodes)
     remarks: list[str] = []
+    size_refusals: tuple[Refusal, ...] = ()
     if pool_users:
-        l2_bytes = sum(engine.l2 or 0 for engine in _validate_settings(tables, engines).engine)
-        _add_pool(tables, pool_users, parse_conf_values(meta_conf), host, l2_bytes, remarks)
+        _add_old_pool(tables, pool_users, parse_conf_values(meta_conf), remarks)
+        if "dram" not in tables["pool"]:
+            proposal = _propose_pool_size(tables, engines, pool_users, host, plugins)
+            tables["pool"] = {"dram": proposal.dram, **tables["pool"]}
+            remarks.append(proposal.remark)
+            size_refusals = proposal.refusals
         remarks += meta_user_remarks(tables["meta"], tables["engine"])
     else:
         remarks.append("no pool is proposed, since no engine would use it")
@@ -129,6 +135,7 @@ def import_engines(
     plan = plan_for(_validate_settings(tables, engines), host, plugins)
     if keep_spare_cards(engines, plan, host.npus):
         plan = plan_for(_validate_settings(tables, engines), host, plugins)
+    plan = plan.model_copy(update={"refusals": (*plan.refusals, *size_refusals)})
     remarks += [
         note.message for note in trial.notes if note.code == "engine.no-pool" and note not in plan.notes
     ]
@@ -217,18 +224,13 @@ def _validate_settings(tables: Mapping[str, Any], engines: Sequence[EngineTable]
         raise unknown_input_error(reasons) from None
 
 
-def _add_pool(
-    tables: dict[str, Any],
-    engines: Sequence[EngineTable],
-    meta: Mapping[str, str],
-    host: Inventory,
-    l2_bytes: int,
-    remarks: list[str],
+def _add_old_pool(
+    tables: dict[str, Any], engines: Sequence[EngineTable], meta: Mapping[str, str], remarks: list[str]
 ) -> None:
-    """Fills ``pool`` and ``meta`` in ``tables`` from MemCache's old files; proposes a size if they give none.
+    """Fills ``pool`` and ``meta`` in ``tables`` from MemCache's old files, which may give no size.
 
     All engines add to the size, but only the first mmc-local.conf gives other settings. ``meta`` has the values of
-    mmc-meta.conf. ``host`` and ``l2_bytes`` matter only for a proposed size.
+    mmc-meta.conf.
     """
     confs = [(_read_local_conf(engine), len(engine.table["devices"])) for engine in engines]
     # There is one pool: the first engine with a configuration gives its settings, and all add to its size.
@@ -236,17 +238,22 @@ def _add_pool(
     engine_bytes = sum(dram_bytes_per_rank(conf) * ranks for conf, ranks in confs)
     holder_bytes = count_holder_bytes(engines[0].found, [conf for conf, _ in confs], remarks)
     pool, meta_table = convert_pool_confs(local, meta, engine_bytes + holder_bytes, remarks)
-    if "dram" not in pool:
-        if dram := proposed_dram(host, sum(ranks for _, ranks in confs), l2_bytes):
-            remarks.append(
-                f"a pool of {dram} is proposed: these cards' share of half the memory that this host can spare"
-            )
-        else:
-            dram = f"{sum(ranks for _, ranks in confs)}GiB"
-            remarks.append(f"this host can spare no memory now, so the smallest pool is proposed: {dram}")
-        pool = {"dram": dram, **pool}
     tables["pool"] = pool
     tables["meta"] = tables["meta"] | meta_table
+
+
+def _propose_pool_size(
+    tables: Mapping[str, Any],
+    engines: Sequence[EngineTable],
+    pool_users: Sequence[EngineTable],
+    host: Inventory,
+    plugins: PluginSet,
+) -> PoolProposal:
+    """Returns a size for the pool in ``tables``, within the limits that a plan with any size shows."""
+    settings = _validate_settings({**tables, "pool": tables["pool"] | {"dram": _TRIAL_POOL}}, engines)
+    ranks = sum(len(engine.table["devices"]) for engine in pool_users)
+    l2_bytes = sum(engine.l2 or 0 for engine in settings.engine)
+    return propose_pool(plan_for(settings, host, plugins), host, ranks, l2_bytes)
 
 
 def _read_local_conf(engine: EngineTable) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""Makes ``[pool]`` and ``[meta]`` from MemCache's old files, or proposes a pool from the host's free memory. Pure."""
+"""Makes ``[pool]`` and ``[meta]`` from MemCache's old files. Pure."""
 
 from __future__ import annotations
 
@@ -21,11 +21,8 @@ from kvtierd.mmc_conf.rules import (
     PROTOCOL,
 )
 from kvtierd.mmc_conf.sizes import parse_mmc_size
-from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.network.addresses import is_loopback
-from kvtierd.plan.pool.memory import host_reserve_bytes
-from kvtierd.quantities import GIB, size_setting
-from kvtierd.settings import PoolSettings
+from kvtierd.quantities import size_setting
 
 _URL: Final = re.compile(r"tcp://\[?(.*?)\]?:(\d{1,5})/?")
 _PORTS: Final = {META_URL: ("port", 5000), LOCAL_STORE_URL: ("config_store_port", 6000)}
@@ -142,22 +139,6 @@ def describe_ssd(local: Mapping[str, str]) -> list[str]:
         " run kvtierctl ssd prepare for each once the old pool has stopped (docs/ssd.md)"
     )
     return [remark]
-
-
-def proposed_dram(inventory: Inventory, ranks: int, l2_bytes: int) -> str:
-    """Returns a pool size: the ranks' share of half the host's spare memory, in whole GiB for each rank.
-
-    Returns "" if a rank would get less than 1 GiB.
-    """
-    defaults = PoolSettings(dram=0)
-    spare_bytes = (
-        inventory.memory_available_bytes
-        - host_reserve_bytes(defaults, inventory.memory_total_bytes)
-        - defaults.headroom
-        - l2_bytes
-    )
-    each_gib = spare_bytes // 2 // max(1, ranks, len(inventory.npus)) // GIB
-    return size_setting(each_gib * max(1, ranks) * GIB) if each_gib > 0 else ""
 
 
 def _extra_conf_values(kind: FileKind, values: Mapping[str, str], remarks: list[str]) -> dict[str, str]:

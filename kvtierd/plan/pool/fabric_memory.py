@@ -14,6 +14,7 @@ from kvtierd.plan.remarks import Remarks
 from kvtierd.quantities import GIB, align_down, format_size
 
 ABOVE_LIMIT: Final = "memory.fabric-limit"
+USUAL_FABRIC_BYTES: Final = 680 * GIB  # of a host with 2 TB
 _RANGE_STARTS: Final = (0x295_8000_0000, 0xA95_8000_0000, 0x1295_8000_0000, 0x1A95_8000_0000)
 _RANGE_BYTES: Final = 682 * GIB
 
