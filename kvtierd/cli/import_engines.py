@@ -112,6 +112,7 @@ def _find_and_convert_engines(
     ``files``.
     """
     from kvtierd.command_lines.imported import EngineCommand
+    from kvtierd.importing.host_addresses import find_recorded_addresses, read_own_addresses
     from kvtierd.importing.importer import import_engines as convert
     from kvtierd.importing.rights import check_safe_to_probe
     from kvtierd.importing.script_arguments import arguments_error, split_arguments
@@ -130,11 +131,14 @@ def _find_and_convert_engines(
         except ValueError:  # it is one; converting it will say what is wrong
             return True
 
+    recorded = read_inventory(inventory) if inventory else None
     node: dict[str, Any] = {}
     remarks: list[str] = []
     if files:
-        engines = find_engines_in_files(files, is_engine_command, argument_lists)
+        addresses = find_recorded_addresses(recorded.nics) if recorded else read_own_addresses()
+        engines = find_engines_in_files(files, is_engine_command, argument_lists, addresses)
         meta_conf = engines[0].given_meta_conf
+        remarks += engines[0].left_out
     else:
         engines, node, meta_conf = _find_running_engines(is_engine_command, remarks)
     if inventory is None:
@@ -143,9 +147,7 @@ def _find_and_convert_engines(
     result = convert(
         engines,
         plugins,
-        lambda settings: (
-            read_inventory(inventory) if inventory else asyncio.run(inventory_of_this_host(settings, plugins))
-        ),
+        lambda settings: recorded or asyncio.run(inventory_of_this_host(settings, plugins)),
         secret_directory=str(output.parent),
         node=node,
         meta_conf=meta_conf,
@@ -166,6 +168,7 @@ def _find_running_engines(
     from kvtierd.host.view import HostView
     from kvtierd.importing.processes import (
         CLIENTS,
+        describe_running_routers,
         find_running_engines,
         read_running_meta_conf,
         with_possible_holders,
@@ -185,6 +188,7 @@ def _find_running_engines(
         )
     others = [process for process in processes.values() if process.pid not in ours]
     meta_conf = read_running_meta_conf(others, engines, view, remarks)
+    remarks += describe_running_routers(processes, ours)
     # The first client is the default of [node] container_client, and need not be written.
     node = {} if client == CLIENTS[0] else {"container_client": client}
     return with_possible_holders(engines, others, view), node, meta_conf

@@ -2,7 +2,7 @@
 
 A condition that the script's own values decide is followed. Of any other, both branches are read: what they set
 differently is unknown afterwards, and their commands say so. So is what a loop changes, unless the loop only unsets
-known names.
+known names, or goes over the indexes of a known array.
 """
 
 from __future__ import annotations
@@ -20,7 +20,9 @@ from kvtierd.command_lines.bash.conditions import evaluate_double_brackets, matc
 from kvtierd.command_lines.bash.expansion import WordExpander
 from kvtierd.command_lines.bash.state import (
     ARGUMENTS,
+    ASSUMED_DIRECTORY,
     EXIT_ON_ERROR,
+    HOST_ADDRESSES,
     ON,
     CommandOutcome,
     ExpandedAssignment,
@@ -64,6 +66,7 @@ class Command:
         redirections: As they are written.
         document: The lines of its here-documents, as they are written.
         subshells: A number for each subshell that it runs in. The innermost is last.
+        assumed_directory: Where it is taken to run if ``directory`` is not known.
     """
 
     line: int
@@ -76,6 +79,7 @@ class Command:
     redirections: Sequence[str] = ()
     document: Sequence[str] = ()
     subshells: tuple[int, ...] = ()
+    assumed_directory: str = ""
 
 
 class Script(NamedTuple):
@@ -99,6 +103,8 @@ def read_script(
     *,
     arguments: Sequence[str] | None = None,
     directory: str = "",
+    assumed_directory: str = "",
+    host_addresses: Sequence[str] = (),
     location: tree.ScriptLocation = tree.NOWHERE,
     budget: ExpansionBudget | None = None,
     sourced: SourcedFiles = lambda _name, _directory: None,
@@ -108,6 +114,7 @@ def read_script(
     Raises ``ValueError`` with what is wrong and its line.
 
     ``arguments`` are ``$1`` and the following, if they are known. A script that another starts shares its ``budget``.
+    ``assumed_directory`` is what ``$PWD`` gives without a ``directory``, and ``host_addresses`` what ``hostname -I`` does.
     """
     if len(text) > MAX_SCRIPT_CHARS:
         raise ValueError(f"it has more than {MAX_SCRIPT_CHARS:,} characters")
@@ -115,7 +122,9 @@ def read_script(
     budget.spend(first_line, steps=len(env) // 4)
     parser = ScriptParser(re.sub(r"\r\n?", "\n", text), first_line, budget, location)
     follower = _ScriptSimulator(budget, sourced)
-    follower.simulate(parser.parse(), ShellState.at_start(env, arguments, directory), _CommandContext())
+    state = ShellState.at_start(env, arguments, directory)
+    state = state.with_text(ASSUMED_DIRECTORY, assumed_directory).with_array(HOST_ADDRESSES, host_addresses)
+    follower.simulate(parser.parse(), state, _CommandContext())
     unreached = [
         Command(command.line, tuple(word.written for word in command.words))
         for command in parser.simple_commands
@@ -202,7 +211,7 @@ class _ScriptSimulator:
             case tree.CaseCommand():
                 return self._simulate_case(node, state, place)
             case tree.LoopCommand():
-                return self._unroll_unset_loop(node, state, place) or self._simulate_loop(node, state, place)
+                return self._unroll_loop(node, state, place) or self._simulate_loop(node, state, place)
             case tree.NextLoopItem():
                 return CommandOutcome(
                     line, state.with_unknown(node.variable, line, "is the variable of a loop"), state
@@ -343,23 +352,44 @@ class _ScriptSimulator:
                 outcomes.append(outcome)
         return self._merge_outcomes(node.line, [*outcomes, unmatched, falling_through])
 
-    def _unroll_unset_loop(
+    def _unroll_loop(
         self, node: tree.LoopCommand, state: ShellState, place: _CommandContext
     ) -> CommandOutcome | None:
-        """Follows ``for v in A B; do unset $v; done`` item by item. Returns ``None`` for any other loop."""
+        """Follows ``for v in A B; do unset $v; done`` and ``for i in "${!LIST[@]}"`` item by item.
+
+        Returns ``None`` for any other loop, and if the script does not decide a ``break`` or ``continue``: the commands
+        after that would seem to run for every item.
+        """
         head = node.condition
+        if not isinstance(head, tree.NextLoopItem):
+            return None
         only_unsets = all(map(_is_unset_command, node.body.commands)) and "unset" not in state.functions
-        if not isinstance(head, tree.NextLoopItem) or not only_unsets:
+        if not only_unsets and not _is_list_of_indexes(head.items):
             return None
         expander = WordExpander(state, self._budget, self.assumed)
         items = expander.expand_words(head.items)
-        if not items or not all(item.isidentifier() for item in items):
+        if not items or not all(item.isidentifier() or item.isdecimal() for item in items):
             return None
+        inside = place._replace(is_tested=False, loops=place.loops + 1)
+        commands_before = len(self.commands)
+        jumps_before = len(self._jumps)
         outcome = CommandOutcome(node.line, expander.state)
         for item in items:
-            if before := self._state_after(outcome):
-                with_item = before.assign(ExpandedAssignment(head.variable, item), node.line, self._budget)
-                outcome = self.simulate(node.body, with_item, place)
+            if not (before := self._state_after(outcome)):
+                break
+            with_item = before.assign(ExpandedAssignment(head.variable, item), node.line, self._budget)
+            at_end = self.simulate(node.body, with_item, inside)
+            continues = self._take_jumps(jumps_before, "continue", inside.loops)
+            breaks = self._take_jumps(jumps_before, "break", inside.loops)
+            ends = [end for end in (at_end, *continues, *breaks) if end.success or end.failure]
+            leaves_outer_loop = any(jump.loop for jump in self._jumps[jumps_before:])
+            if len(ends) > 1 or leaves_outer_loop:
+                del self.commands[commands_before:]
+                del self._jumps[jumps_before:]
+                return None
+            outcome = self._merge_outcomes(node.line, ends)
+            if breaks:
+                break
         return outcome
 
     def _simulate_loop(
@@ -602,6 +632,7 @@ class _ScriptSimulator:
                 node.redirections,
                 node.document,
                 place.subshells,
+                state.assumed_directory,
             )
         )
 
@@ -615,6 +646,12 @@ class _ScriptSimulator:
         self._budget.spend(line, chars=len(previous.words))
         self.commands[-1] = dataclasses.replace(previous, words=(*previous.words, mark))
         return True
+
+
+def _is_list_of_indexes(items: Sequence[tree.ShellWord]) -> bool:
+    """Returns whether a loop's items are ``"${!NAME[@]}"``, with which a script finds its host in a list."""
+    parts = [part for item in items for part in item.parts]
+    return len(parts) == 1 and isinstance(parts[0], tree.VariablePart) and parts[0].operator == "indexes"
 
 
 def _is_unset_command(command: tree.ShellNode) -> bool:

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 NOT_SET: Final = "is not set in the file"
 IS_ARGUMENT: Final = "is an argument of the script"
 MISSING_ARGUMENT: Final = "is empty, since the script gets fewer arguments"
+OWN_ADDRESS: Final = "going by this host's addresses; another host needs an import of its own"
 NOT_READ: Final = "is an expansion that is not read"
 PASTE_ARTIFACT: Final = re.compile(r"[\xa0\u200b\u202f\u3000\x1b]|^[\u2013\u2014\u2018\u2019\u201c\u201d]")
 """What a word processor or web page makes of blanks, hyphens and quotes."""

@@ -42,7 +42,14 @@ def pass_into_container(command: Invocation, line: DockerLine, from_files: Mappi
         command = command.with_dropped(f"{' and '.join(limits)} of {command.program}'s client")
     command = command.with_faults(*(f"{command.where}: {fault}" for fault in faults))
     return dataclasses.replace(
-        command, env=env, python="", sourced_cann=(), settings={}, numa_nodes=(), lost_variables={}
+        command,
+        env=env,
+        python="",
+        sourced_cann=(),
+        settings={},
+        numa_nodes=(),
+        lost_variables={},
+        assumed_directory="",
     )
 
 

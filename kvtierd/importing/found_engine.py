@@ -40,6 +40,7 @@ class FoundEngine:
         possible_holders: The commands or processes that name a mmc-local.conf and are no engines.
         given_confs: The text of each mmc-local.conf among the given files.
         given_meta_conf: The text of the mmc-meta.conf among them.
+        left_out: Remarks on the commands of all given files that start no engine.
         further_ranks: If it is a data-parallel rank: the following ones on this host, with which it becomes one engine.
     """
 
@@ -63,6 +64,7 @@ class FoundEngine:
     possible_holders: tuple[FoundEngine, ...] = dataclasses.field(default=(), compare=False)
     given_confs: Mapping[Path, str] = dataclasses.field(default_factory=dict)
     given_meta_conf: str = ""
+    left_out: tuple[str, ...] = dataclasses.field(default=(), compare=False)
     further_ranks: tuple[FoundEngine, ...] = ()
     missing_arguments: tuple[str, ...] = ()
 

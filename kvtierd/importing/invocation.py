@@ -26,6 +26,7 @@ class Invocation(FoundEngine):
         faults: What stops the import. Each begins with its place.
         is_conditional: Whether it runs only under a condition.
         depth: The number of wrappers, shells and containers around it.
+        assumed_directory: What ``$PWD`` is taken to be in a script that it starts, if ``directory`` is not known.
     """
 
     dropped: Mapping[str, str] = dataclasses.field(default_factory=dict)
@@ -33,6 +34,7 @@ class Invocation(FoundEngine):
     faults: tuple[str, ...] = ()
     is_conditional: bool = False
     depth: int = 0
+    assumed_directory: str = ""
 
     @property
     def program(self) -> str:
@@ -85,7 +87,7 @@ class Invocation(FoundEngine):
 
     def with_directory(self, name: str) -> Self:
         """Returns a copy as after ``cd name``; the directory is "" if its absolute path is not known."""
-        return dataclasses.replace(self, directory=self.absolute_path(name))
+        return dataclasses.replace(self, directory=self.absolute_path(name), assumed_directory="")
 
     def with_user(self, user: str) -> Self:
         """Returns a copy that runs as this user; on the host, root is stored as "".

@@ -28,6 +28,7 @@ from kvtierd.importing.found_engine import (
     unknown_input_error,
 )
 from kvtierd.importing.invocation import Invocation
+from kvtierd.importing.left_out import describe_router
 from kvtierd.importing.owners import read_as_process, rights_error
 from kvtierd.importing.plain_scripts import strip_patches
 from kvtierd.importing.wrappers import match_engine_command
@@ -107,6 +108,20 @@ def find_running_engines(
             engine = dataclasses.replace(engine, argv=command.argv, remarks=remarks, settings=settings)
             engines.append(strip_patches(engine))  # a script of plan --scripts may have started it
     return engines, client
+
+
+def describe_running_routers(processes: Mapping[int, Process], managed_pids: frozenset[int]) -> list[str]:
+    """Returns a remark for each running router or proxy that is not kvtierd's, and none for its child processes."""
+    remarks = {p.pid: describe_router(Invocation(p.label, p.argv, {})) for p in processes.values()}
+    routers = [process for process in processes.values() if remarks[process.pid]]
+    return [
+        remarks[router.pid]
+        for router in routers
+        if router.pid not in managed_pids
+        and not any(
+            remarks[parent.pid] or parent.pid in managed_pids for parent in ancestors(router, processes)
+        )
+    ]
 
 
 def read_running_meta_conf(

@@ -59,7 +59,7 @@ def _join(ranks: Sequence[EngineTable]) -> FoundEngine:
         further_ranks=tuple(engine.found for engine in further),
         settings=settings,
         numa_nodes=tuple(sorted({node for engine in ranks for node in engine.found.numa_nodes})),
-        remarks=(*first.found.remarks, remark),
+        remarks=(*dict.fromkeys(each for engine in ranks for each in engine.found.remarks), remark),
     )
 
 

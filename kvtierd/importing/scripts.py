@@ -1,12 +1,13 @@
 """Finds the engines that start scripts, systemd units, ``docker run`` lines and compose files would start.
 
 Each command is followed through its wrappers, shells, containers and scripts. Every word on the way to an engine is
-taken over, listed as dropped, or stops the import.
+taken over, listed as dropped, or stops the import. Every other command with an effect is listed too.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import functools
 import posixpath
 import re
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -21,6 +22,7 @@ from kvtierd.command_lines.script import BlockKind, Command, Script, read_script
 from kvtierd.command_lines.unknown_parts import (
     MISSING_ARGUMENT,
     NOT_SET,
+    OWN_ADDRESS,
     PASTE_ARTIFACT,
     as_written,
     find_unknown_parts,
@@ -39,6 +41,7 @@ from kvtierd.importing.found_engine import (
 from kvtierd.importing.given_files import GivenFiles
 from kvtierd.importing.given_meta_conf import with_given_meta_conf
 from kvtierd.importing.invocation import Invocation
+from kvtierd.importing.left_out import LeftOutCommands
 from kvtierd.importing.plain_scripts import find_script_directory, strip_fixed_identity
 from kvtierd.importing.pool import is_local_conf, is_meta_conf
 from kvtierd.importing.script_arguments import ARGUMENTS_HINT, arguments_error, may_need_arguments
@@ -48,7 +51,6 @@ from kvtierd.importing.services import read_service
 from kvtierd.importing.setup_commands import (
     LIBRARY_SCRIPT,
     TOOLKIT_SCRIPT,
-    context_after_command,
     context_after_source,
     flag_conditional_python,
     is_non_launcher,
@@ -73,14 +75,17 @@ _SHEBANG: Final = re.compile(rf"#!.*\b{SHELL.pattern}\b")
 
 
 def find_engines_in_files(
-    paths: Sequence[Path], starts_engine: StartsEngine, argument_lists: Sequence[Sequence[str]] = ()
+    paths: Sequence[Path],
+    starts_engine: StartsEngine,
+    argument_lists: Sequence[Sequence[str]] = (),
+    host_addresses: Sequence[str] = (),
 ) -> list[FoundEngine]:
     """Returns the engines that these files start; the files may be given in any order.
 
     If exactly one container with cards starts no engine, and no engine has a container, the scripts are taken to run in
     it.
 
-    The first file is read once with each of ``argument_lists``.
+    The first file is read once with each of ``argument_lists``. ``host_addresses`` are what ``hostname -I`` prints.
 
     Raises:
         KvtierError: ``import.unknown``, ``import.arguments``, ``import.no-engine``, or a file cannot be read.
@@ -90,7 +95,8 @@ def find_engines_in_files(
     meta_confs = {path: text for path, text in files.texts.items() if is_meta_conf(text, path.name)}
     start_files = [path for path in files.paths if path not in confs and path not in meta_confs]
     outermost = start_files
-    search = _EngineSearch(files, starts_engine, argument_lists).read_files(outermost)
+    new_search = functools.partial(_EngineSearch, files, starts_engine, argument_lists, host_addresses)
+    search = new_search().read_files(outermost)
     if argument_lists:
         _check_takes_arguments(files, search.started_files)
     if search.started_files:
@@ -100,7 +106,7 @@ def find_engines_in_files(
             raise unknown_input_error(
                 [f"{', '.join(map(str, paths))} start each other, so none is known to be the first"]
             )
-        search = _EngineSearch(files, starts_engine, argument_lists).read_files(outermost)
+        search = new_search().read_files(outermost)
     # Among the scripts that plan has written, a container without an engine is a pool holder's.
     is_from_plan = any(map(find_script_directory, files.texts.values()))
     if (
@@ -111,7 +117,7 @@ def find_engines_in_files(
         ((name, idle),) = search.idle_containers.items()
         remark = f"it is taken to run in the container of {idle.where}"
         inside = dataclasses.replace(idle, remarks=(*idle.remarks, remark), is_conditional=False)
-        search = _EngineSearch(files, starts_engine, argument_lists, inside).read_files(outermost)
+        search = new_search(inside).read_files(outermost)
         if any(engine.container for engine in search.engines):
             search.without_engine.pop(name, None)
     if search.faults:
@@ -132,12 +138,13 @@ def find_engines_in_files(
             hint = f"{ARGUMENTS_HINT}; otherwise {hint}"
         raise KvtierError(
             f"{', '.join(map(str, paths))} starts no engine that a plugin can import",
-            why="; ".join([*search.dead_ends[:5], *idle_remarks[:5]])
+            why="; ".join([*search.dead_ends[:5], *idle_remarks[:5], *search.assumed_addresses[:5]])
             or "it has no command such as vllm serve or python -m sglang.launch_server",
             hint=hint,
             code="import.no-engine",
         )
     engines: list[FoundEngine] = []
+    left_out = search.describe_left_out()
     for engine in search.engines:
         found = dataclasses.replace(
             engine,
@@ -146,6 +153,7 @@ def find_engines_in_files(
             files_read=[],
             possible_holders=tuple(search.possible_holders.values()),
             given_confs=confs,
+            left_out=left_out,
         )
         engines.append(strip_fixed_identity(found, files.texts.get(engine.file, "")))
     unused = [remark for path in start_files if (remark := _unused_file_remark(path, engines))]
@@ -189,6 +197,7 @@ class _EngineSearch:
         dead_ends: Where an engine may be that the search has not reached.
         possible_holders: The other commands that name a mmc-local.conf, one for each way to find that file.
         texts_without_arguments: The scripts whose arguments are not known.
+        assumed_addresses: What the host's address was taken to be, which may be why no engine is reached.
     """
 
     def __init__(
@@ -196,6 +205,7 @@ class _EngineSearch:
         files: GivenFiles,
         starts_engine: StartsEngine,
         argument_lists: Sequence[Sequence[str]],
+        host_addresses: Sequence[str],
         inside: Invocation | None = None,
     ) -> None:
         self.engines: list[Invocation] = []
@@ -206,7 +216,9 @@ class _EngineSearch:
         self.faults: list[str] = []
         self.possible_holders: dict[tuple[str, str, DockerLine | None], Invocation] = {}
         self.texts_without_arguments: list[str] = []
+        self.assumed_addresses: list[str] = []
         self._argument_lists = argument_lists
+        self._host_addresses = host_addresses
         self._files = files
         self._starts_engine = starts_engine
         self._enclosing_container = inside  # the container in which the scripts are run
@@ -216,6 +228,22 @@ class _EngineSearch:
         self._services: list[Invocation] = []  # the last command of each unit
         self._container_shells: list[str] = []  # the places of "docker exec -it NAME bash"
         self._deferred_execs: list[Invocation] = []  # "docker exec" into containers that are not known yet
+        self._left_out = LeftOutCommands()
+        self._unread_sources: dict[
+            str, Invocation
+        ] = {}  # each "source" of an unknown file, by the remark on it
+
+    def describe_left_out(self) -> tuple[str, ...]:
+        """Returns remarks on the commands that start no engine, wherever they stand in the files."""
+        on_engines = {remark for engine in self.engines for remark in engine.remarks}
+        for remark, command in self._unread_sources.items():
+            if remark not in on_engines:
+                self._left_out.add(command)
+        scripts = {file for engine in self.engines for file in engine.sources}
+        scripts.update(
+            file for file, text in self._files.texts.items() if file.suffix == ".sh" or _SHEBANG.match(text)
+        )
+        return tuple(self._left_out.remarks(scripts))
 
     def read_files(self, paths: Sequence[Path]) -> _EngineSearch:
         """Searches the files and their deferred ``docker exec`` lines, records errors as faults, and returns ``self``.
@@ -267,7 +295,12 @@ class _EngineSearch:
             self._follow_outermost_script(self._enclosing_container or start, file)
 
     def _follow_outermost_script(self, start: Invocation, file: Path) -> None:
-        """Follows the first given file once for each ``--args``; otherwise, the script once with unknown arguments."""
+        """Follows the first given file once for each ``--args``; otherwise, the script once with unknown arguments.
+
+        A script on the host is taken to be started in its own directory.
+        """
+        own_directory = posixpath.dirname(locate_script(start, file, "").current)
+        start = dataclasses.replace(start, assumed_directory=own_directory)
         if self._argument_lists and file == self._files.paths[0]:
             for arguments in self._argument_lists:
                 self._follow_script_file(start, file, arguments)
@@ -282,7 +315,7 @@ class _EngineSearch:
         first = len(self.engines)
         for command in service.commands:
             self.started_files.update(command.sources[1:])
-            self.follow(command)
+            self._follow_or_leave_out(command)
         self.engines[first:] = map(service.without_login_variables, self.engines[first:])
 
     def _flag_services_without_engine(self) -> None:
@@ -348,6 +381,18 @@ class _EngineSearch:
         return self._record_unfollowed_command(
             command, f"the engine is started through {command.program}, which is not read"
         )
+
+    def _follow_or_leave_out(
+        self, command: Invocation, redirections: Sequence[str] = ()
+    ) -> Invocation | None:
+        """Follows a command like ``follow``, and records what is returned as left out unless it starts an engine."""
+        engines_before = len(self.engines)
+        other = self.follow(command)
+        if other is not None and len(self.engines) == engines_before:
+            opens_container = other.container is not None and _is_interactive_shell(other)
+            if not opens_container:
+                self._left_out.add(other, redirections)
+        return other
 
     def find_word_faults(
         self, command: Invocation, words: Iterable[str], env: Mapping[str, str]
@@ -538,12 +583,15 @@ class _EngineSearch:
             sourced_location = locate_script(caller, file, name, location.started)
             return self._files.texts[file], self._files.first_line(file), sourced_location
 
+        has_host_network = command.container is None or command.container.network == "host"
         script = read_script(
             text,
             first_line,
             command.env,
             arguments=arguments,
             directory=command.directory,
+            assumed_directory=command.assumed_directory,
+            host_addresses=self._host_addresses if has_host_network else (),
             location=location,
             budget=self._budget,
             sourced=load_sourced,
@@ -555,8 +603,14 @@ class _EngineSearch:
     def _follow_commands(self, script: Script, context: Invocation) -> None:
         """Follows each command of an evaluated script, and records unreached engine commands as dead ends."""
         file = context.file
-        assumed = {u: f"{self._files.format_place(u.line, file)}: {u.text} {u.why}" for u in script.assumed}
+        assumed = {
+            part: f"{self._files.format_place(part.line, file)}: {_without_operand(part.text)} {part.why}"
+            for part in script.assumed
+        }
         missing = [remark for part, remark in assumed.items() if part.why == MISSING_ARGUMENT]
+        self.assumed_addresses += [
+            remark for part, remark in assumed.items() if part.why.endswith(OWN_ADDRESS)
+        ]
         context = dataclasses.replace(
             context,
             remarks=(*context.remarks, *assumed.values()),
@@ -593,25 +647,28 @@ class _EngineSearch:
     def _follow_script_command(self, command: Command, context: Invocation) -> Invocation:
         """Records the engines and faults of one command of a script, and returns the context for the next command.
 
-        The context carries the activated Python, the sourced CANN and the dropped commands. An engine in a loop or in
-        an executed here-document is a fault.
+        The context carries the activated Python and the sourced CANN. An engine in a loop or in an executed
+        here-document is a fault.
         """
         invocation = dataclasses.replace(
             context,
             argv=command.words,
             env=command.env,
             directory=command.directory,
+            assumed_directory=command.assumed_directory,
             is_conditional=context.is_conditional or command.within is BlockKind.CONDITION,
         )
         if command.words[0] in {"source", "."} or command.words[1:2] == ("activate",):
-            return context_after_source(context, invocation)
+            after = context_after_source(context, invocation)
+            self._unread_sources |= dict.fromkeys(after.remarks[len(context.remarks) :], invocation)
+            return after
         if command.words in {("deactivate",), ("conda", "deactivate")}:
             return dataclasses.replace(context, python="")
         if command.within is BlockKind.LOOP:
             invocation = invocation.with_faults(f"{invocation.where}: the engine is started in a loop")
         engines_before = len(self.engines)
         redirected = invocation.with_dropped(*command.redirections) if command.redirections else invocation
-        other = self.follow(redirected)
+        other = self._follow_or_leave_out(redirected, command.redirections)
         document = " ".join(command.document)
         self._budget.spend(command.line, chars=8 * (len(document) + sum(map(len, command.redirections))))
         why = "an engine's command is in a here-document; save that as a script"
@@ -631,7 +688,14 @@ class _EngineSearch:
                 f"{other.where}: this opens a shell of another user, in which the engine may be meant to run;"
                 " write runuser -u USER -- before the engine's command instead"
             )
-        return context_after_command(context, other, command.redirections)
+        is_wrapped = other.depth > context.depth
+        if is_wrapped and other.program in {"export", "unset"}:
+            return context.with_faults(
+                f"{other.where}: {other.program} has no effect behind a prompt or a wrapper; remove what is before it"
+            )
+        if is_wrapped and other.program == "cd":  # which then changes nothing for the engine
+            self._left_out.add_named(other, "cd")
+        return context
 
     def _follow_docker(self, command: Invocation) -> Invocation | None:
         """Follows a command that makes or enters a container, and returns ``None``; returns any other command.
@@ -686,8 +750,9 @@ class _EngineSearch:
             self._containers[name] = made
         engines_before = len(self.engines)
         entrypoint = [container.value("entrypoint")] if container.value("entrypoint") else []
-        self.follow(made.with_argv((*entrypoint, *container.command)))
+        other = self.follow(made.with_argv((*entrypoint, *container.command)))
         if len(self.engines) == engines_before:
+            self._left_out.add_container(made, other)
             self._flag_broken_continuations(command)
             self.without_engine[name] = made.where
             if made.container and made.container.has_npus:
@@ -711,7 +776,7 @@ class _EngineSearch:
                 unknown = command.with_faults(
                     f"{command.where}: how the container {name} was made is not in the files"
                 )
-                self.follow(
+                self._follow_or_leave_out(
                     dataclasses.replace(
                         _with_incremented_depth(unknown), argv=entered.command, container=entered
                     )
@@ -737,7 +802,7 @@ class _EngineSearch:
             elif not re.fullmatch(r"env|env-file|workdir|detach|interactive|tty|[dit]+", option):
                 inner = inner.with_dropped(f"{command.program} exec --{option}")
         engines_before = len(self.engines)
-        other = self.follow(inner)
+        other = self._follow_or_leave_out(inner)
         if len(self.engines) > engines_before:
             self.without_engine.pop(name, None)
         if name in self.idle_containers and other is not None and _is_interactive_shell(other):
@@ -780,6 +845,11 @@ class _EngineSearch:
         self._budget.spend(self._global_line(command), steps=text.count("\n"), chars=len(text))
         for_compose = is_compose(self._files.texts.get(command.file, ""))
         return command, parse_env_file(text, command.env, for_compose=for_compose)
+
+
+def _without_operand(written: str) -> str:
+    """Returns ``${NAME:-...}`` for ``${NAME:-default}`` and its like, since the default may be a secret."""
+    return re.sub(r"^(\$\{\w+:?[-=+]).+\}$", r"\1...}", written, flags=re.DOTALL)
 
 
 def _split_roughly(words: Sequence[str]) -> tuple[str, ...]:

@@ -24,11 +24,6 @@ _HANDLES_TEXT_OR_FILES: Final = re.compile(
     r"p?kill|killall|trap|alias|sed|tee|cp|scp|rsync|mv|rm|ln|install|touch|chmod|chown|dos2unix|vim?|nano|curl|wget"
     r"|systemctl|journalctl"
 )
-# These tune the process or the host. Their arguments are shown, since they say what to set elsewhere.
-_TUNES_PROCESS_OR_HOST: Final = re.compile(
-    r"ulimit|umask|renice|taskset|prlimit|sysctl|cpupower|swapoff|modprobe"
-)
-_KERNEL_SETTING: Final = re.compile(r"(^|[> \"'])/(proc/)?sys/")
 SYSTEM_PATH: Final = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 # Only the installer's own names: kvtierd runs the set_env.sh of a cann_home, and import runs no script of the operator's.
 TOOLKIT_SCRIPT: Final = re.compile(
@@ -42,36 +37,12 @@ LIBRARY_SCRIPT: Final = re.compile(
 
 def is_non_launcher(command: Invocation) -> bool:
     """Returns whether the program never starts what its arguments name, like ``echo``, ``cp`` or ``pkill``."""
-    return bool(
-        _WITHOUT_EFFECT.fullmatch(command.program) or _HANDLES_TEXT_OR_FILES.fullmatch(command.program)
-    )
+    return is_without_effect(command) or bool(_HANDLES_TEXT_OR_FILES.fullmatch(command.program))
 
 
-def context_after_command(
-    context: Invocation, command: Invocation, redirections: Sequence[str]
-) -> Invocation:
-    """Returns the context after a command that started no engine, listing it as dropped if it has an effect.
-
-    ``command`` comes without its wrappers. An ``export`` or ``unset`` behind a wrapper becomes a fault.
-    """
-    words = (*map(as_written, command.argv), *redirections)
-    writes_to_kernel = command.program in {"echo", "printf", "tee"} and any(
-        map(_KERNEL_SETTING.search, words)
-    )
-    if writes_to_kernel or (redirections and not command.argv):  # the latter is "exec > log"
-        return context.with_dropped(*words)
-    if _TUNES_PROCESS_OR_HOST.fullmatch(command.program):
-        return context.with_dropped(*command.argv)
-    if command.depth > context.depth and command.program in {"export", "unset"}:
-        return context.with_faults(
-            f"{command.where}: {command.program} has no effect behind a prompt or a wrapper; remove what is before it"
-        )
-    is_lost_cd = command.depth > context.depth and command.program == "cd"
-    if _WITHOUT_EFFECT.fullmatch(command.program) and not is_lost_cd:
-        return context
-    # Other arguments may be secrets.
-    is_verb_or_script = command.argv[1:] and re.fullmatch(r"start|stop|install|.*\.(sh|py)", command.argv[1])
-    return context.with_dropped(command.program, command.argv[1] if is_verb_or_script else "")
+def is_without_effect(command: Invocation) -> bool:
+    """Returns whether the command leaves nothing behind that the settings could lack, like ``echo`` or ``sleep``."""
+    return bool(_WITHOUT_EFFECT.fullmatch(command.program))
 
 
 def flag_conditional_python(context: Invocation, python_before: str) -> Invocation:

@@ -112,6 +112,16 @@ def match_engine_command(command: Invocation, starts_engine: StartsEngine) -> In
     return command
 
 
+def find_python_arguments(command: Invocation) -> tuple[str, ...]:
+    """Returns the words from ``-m`` or the script on; none for another program than Python, or an unknown option."""
+    if not _INTERPRETER.fullmatch(command.program):
+        return ()
+    try:
+        return _without_interpreter_options(command).argv[1:]
+    except ValueError:
+        return ()
+
+
 def parse_shell_call(command: Invocation) -> ShellCall | None:
     """Returns what a shell is told to run; ``None`` for another program.
 
@@ -343,7 +353,8 @@ def _after_login(command: Invocation) -> Invocation:
 
     A login starts in the user's home, and with that user's own search path.
     """
-    return _with_unread_profile_remark(dataclasses.replace(command, directory="", python=""))
+    logged_in = dataclasses.replace(command, directory="", assumed_directory="", python="")
+    return _with_unread_profile_remark(logged_in)
 
 
 def _with_unread_profile_remark(command: Invocation) -> Invocation:

@@ -11,6 +11,7 @@ from kvtierd.command_lines.bash.arithmetic import assigned_names
 from kvtierd.command_lines.bash.conditions import evaluate_test
 from kvtierd.command_lines.bash.state import (
     ARGUMENTS,
+    ASSUMED_DIRECTORY,
     DIRECTORY,
     DIRECTORY_STACK,
     EXIT_ON_ERROR,
@@ -214,16 +215,22 @@ def _simulate_shift(call: BuiltinCall, state: ShellState) -> CommandOutcome:
 
 
 def _with_directory(target: str | None, call: BuiltinCall, state: ShellState) -> ShellState:
-    """Returns the state after a change to ``target``, with ``PWD`` and ``OLDPWD``; ``None`` is an unknown target."""
+    """Returns the state after a change to ``target``, with ``PWD`` and ``OLDPWD``; ``None`` is an unknown target.
+
+    A relative target leads from an assumed directory to another that is only assumed.
+    """
     unknown = UnknownPart(call.line, "$PWD", "is a directory that is not known").to_mark()
     directory = unknown
     if target is not None:
-        path = posixpath.join(state.directory, target)
+        path = posixpath.join(state.directory or state.assumed_directory, target)
         is_searched = bool(state.get_text("CDPATH")) and not target.startswith(("/", "./", "../"))
         if path.startswith("/") and is_known(path) and not is_searched:
             directory = posixpath.normpath(path)
     call.budget.spend(call.line, steps=directory.count("/"), chars=len(directory))
     state = state.with_text("OLDPWD", state.directory or unknown)
+    is_assumed = state.assumed_directory and is_known(directory) and not posixpath.isabs(target or "")
+    if is_assumed:
+        return state.with_text(ASSUMED_DIRECTORY, directory).with_variable("PWD", ShellVariable())
     return state.with_text(DIRECTORY, directory).with_text("PWD", directory)
 
 

@@ -5,15 +5,17 @@ from __future__ import annotations
 import enum
 import posixpath
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from kvtierd.command_lines.bash import tree
+from kvtierd.base.secrets.rules import is_secret_name
+from kvtierd.command_lines.bash import own_address, tree
 from kvtierd.command_lines.bash.arithmetic import assigned_names, evaluate_arithmetic
 from kvtierd.command_lines.bash.state import (
     ARGUMENTS,
     DEFAULT_IFS,
     EXPORT_ALL,
+    HOST_ADDRESSES,
     SCRIPT_PATH,
     ExpandedAssignment,
     ShellState,
@@ -24,16 +26,19 @@ from kvtierd.command_lines.unknown_parts import (
     MISSING_ARGUMENT,
     NOT_READ,
     NOT_SET,
+    OWN_ADDRESS,
     UnknownPart,
     UnknownWords,
     first_mark,
     is_known,
 )
+from kvtierd.plan.environment import is_search_path
 
 _IS_PATTERN: Final = "is a pattern that the shell expands"
 # *.jinja, /dev/davinci*, /dev/davinci[0-3]. Other words with these characters, such as [1,2,4], match no file.
 _FILE_PATTERN: Final = re.compile(r"[\w.][\w.-]*+\*|\*|[^/\"]*+/.*\*|[./].*[?\[]")
 _NAMES_SCRIPT: Final = re.compile(r"\$\{?(0|BASH_SOURCE)")
+_INDEX: Final = re.compile(r"0|[1-9][0-9]{0,3}")
 _MARK_STEPS: Final = 3
 
 _PROGRAMS: Final = frozenset({"cd", "pwd", "dirname", "readlink", "realpath"})
@@ -188,37 +193,81 @@ class WordExpander:
             yield from pieces
 
     def _expand_output(self, part: tree.OutputPart) -> _WordPiece:
+        """Returns the address or path that the commands print; a mark for any other output."""
+        self.budget.spend(part.line, steps=len(part.commands), chars=self.state.size + len(part.written))
+        output = self._find_address_output(part)
+        if output is None:
+            output = self._find_path_output(part) or None
+        if output is None:
+            return _WordPiece(part.mark, _PieceOrigin.QUOTED if part.quoted else _PieceOrigin.LITERAL)
+        return _WordPiece(output, _PieceOrigin.QUOTED if part.quoted else _PieceOrigin.EXPANDED)
+
+    def _find_address_output(self, part: tree.OutputPart) -> str | None:
+        """Returns the host's addresses that the commands print, and records them as assumed; else ``None``."""
+        steps = _plain_pipeline(part, own_address.PROGRAMS - self.state.functions.keys())
+        if not steps:
+            return None
+        expander = WordExpander(self.state, self.budget, self._assumed)
+        pipeline = [expander.expand_words(step.words) for step in steps]
+        output = own_address.find_printed_addresses(pipeline, self.state.get(HOST_ADDRESSES).items or ())
+        if output is not None:
+            shown = " ".join(output.split()) or "empty"
+            self._assumed.append(
+                UnknownPart(part.line, part.written, f"is taken to be {shown}, {OWN_ADDRESS}")
+            )
+        return output
+
+    def _find_path_output(self, part: tree.OutputPart) -> str:
         """Returns the path that the commands print, and records it as assumed if it comes from the script's own path.
 
-        Returns a mark for any other output. ``$0`` and ``BASH_SOURCE`` have a value only here: the caller may have
+        Returns "" for any other output. ``$0`` and ``BASH_SOURCE`` have a value only here: the caller may have
         spelt them in any way, which does not change the directory that they lead to.
         """
-        self.budget.spend(part.line, steps=len(part.commands), chars=self.state.size + len(part.written))
+        steps = _plain_pipeline(part, {"pwd"} - self.state.functions.keys())
+        if self.state.assumed_directory and [len(step.words) for step in steps] == [1]:
+            return self._assume_directory(part)
         state = self.state.with_text(SCRIPT_PATH, part.location.started or part.mark)
         state = state.with_array("BASH_SOURCE", [part.location.current or part.mark])
         assumed: list[UnknownPart] = []
         path = find_printed_path(part, state, WordExpander(state, self.budget, assumed).expand_words)
         if not path:
-            return _WordPiece(part.mark, _PieceOrigin.QUOTED if part.quoted else _PieceOrigin.LITERAL)
+            return ""
         self.budget.spend(part.line, steps=path.count("/"))
         self._assumed += assumed
         is_outermost = not self.state.get_text(SCRIPT_PATH)
         if is_outermost and _NAMES_SCRIPT.search(part.written):
             why = f"is taken to be {path}; if this script is a copy, correct the paths that come from it"
             self._assumed.append(UnknownPart(part.line, part.written, why))
-        return _WordPiece(path, _PieceOrigin.QUOTED if part.quoted else _PieceOrigin.EXPANDED)
+        return path
+
+    def _assume_directory(self, part: tree.VariablePart | tree.OutputPart) -> str:
+        """Returns the assumed working directory, and records the assumption."""
+        directory = self.state.assumed_directory
+        why = f"is taken to be {directory}, assuming that the script starts in its own directory; if not, add a cd"
+        self._assumed.append(UnknownPart(part.line, part.written, why))
+        return directory
 
     def _expand_variable(self, part: tree.VariablePart) -> list[_WordPiece]:
         """Returns the pieces of ``$NAME`` or ``${...}``, or a mark if unknown; records the defaults that it assumes."""
         items = self._selected_items(part)
         action = part.operator.removeprefix(":")
+        if _extends_search_path(part) and (items is None or not is_known(*items)):
+            # As with a plain ":$PATH", kvtierd puts in what the variable has at the engine's start.
+            why = "is taken to add the directories that the variable has when the engine starts"
+            self._assumed.append(UnknownPart(part.line, part.written, why))
+            return self._expand_operand(part)
         if items is None:
             if not part.name.isidentifier():
                 return self._make_unknown_pieces(part, IS_ARGUMENT)
-            if action not in {"-", "="}:
+            if action not in {"-", "=", "+"} or (action == "+" and _may_pass_secret(part)):
                 return self._make_unknown_pieces(part, NOT_SET)
-            self._assumed.append(UnknownPart(part.line, part.written, f"{NOT_SET}, so its default is taken"))
+            outcome = "it is taken to be empty" if action == "+" else "its default is taken"
+            self._assumed.append(UnknownPart(part.line, part.written, f"{NOT_SET}, so {outcome}"))
             items = ()
+        if action == "indexes":
+            if not self.state.get(part.name).is_array or _unknown_count_mark(items):
+                return self._make_unknown_pieces(part, NOT_READ)
+            return self._items_to_pieces(part, [str(index) for index in range(len(items))])
         if part.name == "#" or (action == "length" and _selects_all_items(part)):
             return self._items_to_pieces(part, [_unknown_count_mark(items) or str(len(items))])
         if action == "length":
@@ -258,6 +307,9 @@ class WordExpander:
             new = ExpandedAssignment(part.name, self.expand_text(part.operand, part.line))
             self.state = self.state.assign(new, part.line, self.budget)
             return self._items_to_pieces(part, [self.state.get_text(part.name)])
+        return self._expand_operand(part)
+
+    def _expand_operand(self, part: tree.VariablePart) -> list[_WordPiece]:
         pieces = self._items_to_pieces(part, [""])
         for text, origin in self._expand_parts(part.operand, part.line):
             pieces.append(
@@ -273,12 +325,19 @@ class WordExpander:
         if part.name in {"?", "$", "!", "-"} or (is_position and int(part.name) == 0):
             return [self._make_mark(part.line, part.written, "is known only when the script runs")]
         items = self.state.get(part.name if part.name.isidentifier() else ARGUMENTS).items
+        if items is None and part.name == "PWD" and self.state.assumed_directory:
+            items = (self._assume_directory(part),)
         if items is None:
             return None
         self.budget.spend(part.line, steps=len(items) // 8, chars=sum(map(len, items)))
         if part.name == "#" or _selects_all_items(part):
             return items
-        position = int(part.name) - 1 if is_position else int(part.subscript or 0)
+        subscript = (
+            self.state.get_text(part.subscript) if part.subscript.isidentifier() else part.subscript or "0"
+        )
+        if not _INDEX.fullmatch(subscript):
+            return [first_mark(subscript) or self._make_mark(part.line, part.written, NOT_READ)]
+        position = int(part.name) - 1 if is_position else int(subscript)
         if mark := _unknown_count_mark(items[: position + 1]):
             return [mark]
         return items[position : position + 1]
@@ -313,6 +372,38 @@ def _selects_all_items(part: tree.VariablePart) -> bool:
     return part.name in {"@", "*"} or part.subscript in {"@", "*"}
 
 
+def _extends_search_path(part: tree.VariablePart) -> bool:
+    """Returns whether the part is ``${NAME:+:$NAME}`` or ``${NAME:+$NAME:}`` for a search path."""
+    if not part.operator.endswith("+") or not is_search_path(part.name):
+        return False
+    operand = re.sub(r'["{}]', "", part.written.partition("+")[2])
+    return operand in {f":${part.name}", f"${part.name}:"}
+
+
+def _may_pass_secret(part: tree.VariablePart) -> bool:
+    """Returns whether the part names a secret, as ``${KEY:+--api-key $KEY}`` does. Without it an engine would be open."""
+    return any(map(is_secret_name, re.findall(r"\w[\w-]*", part.written)))
+
+
+def _plain_pipeline(part: tree.OutputPart, programs: Collection[str]) -> list[tree.SimpleCommand]:
+    """Returns the commands of ``$(a | b)`` or ``$(a)`` if each runs one of the programs and prints its output; else []."""
+    if len(part.commands) != 1:
+        return []
+    (node,) = part.commands
+    steps = []
+    for step in node.commands if isinstance(node, tree.ShellPipeline) else [node]:
+        if (
+            not isinstance(step, tree.SimpleCommand)
+            or not step.words
+            or step.words[0].written not in programs
+        ):
+            return []
+        if not all(text.startswith("2>") for text in step.redirections):
+            return []
+        steps.append(step)
+    return steps
+
+
 def _unknown_count_mark(items: Sequence[str]) -> str:
     """Returns the mark of the first item that may stand for any number of words; "" if the count is known."""
     return next((first_mark(item) for item in items if isinstance(item, UnknownWords)), "")
@@ -328,7 +419,7 @@ def _has_brace_pattern(word: tree.ShellWord) -> bool:
     return "," in inside or ".." in inside
 
 
-# -- Works out what the commands print with which a script finds its own directory. No other output is ever known.
+# -- Works out what the commands print with which a script finds its own directory.
 
 
 def find_printed_path(

@@ -18,6 +18,8 @@ from kvtierd.command_lines.unknown_parts import NOT_SET, UnknownPart, UnknownWor
 ARGUMENTS: Final = "@"
 SCRIPT_PATH: Final = "the path of the script"
 DIRECTORY: Final = "the directory"
+ASSUMED_DIRECTORY: Final = "the directory that is assumed while none is known"
+HOST_ADDRESSES: Final = "the addresses of the host"
 DIRECTORY_STACK: Final = "the stack of directories"
 EXPORT_ALL: Final = "set -a"
 EXIT_ON_ERROR: Final = "set -e"
@@ -104,6 +106,12 @@ class ShellState(NamedTuple):
     def directory(self) -> str:
         """The working directory; "" if it is not known."""
         return self.get_text(DIRECTORY) if is_known(self.get_text(DIRECTORY)) else ""
+
+    @property
+    def assumed_directory(self) -> str:
+        """What ``$PWD`` and ``pwd`` are taken to give while the working directory is not known; "" for nothing."""
+        assumed = self.get_text(ASSUMED_DIRECTORY)
+        return assumed if is_known(assumed) and not self.get_text(DIRECTORY) else ""
 
     def get(self, name: str) -> ShellVariable:
         """Returns the visible variable; one whose ``items`` is ``None`` if the file does not set it."""

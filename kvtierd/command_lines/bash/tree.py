@@ -15,7 +15,11 @@ class LiteralPart(NamedTuple):
 
 
 class VariablePart(NamedTuple):
-    """``$NAME``, or ``${NAME[index] operator operand}``. The operator of ``${#NAME}`` is ``length``."""
+    """``$NAME``, or ``${NAME[subscript] operator operand}``.
+
+    The operator of ``${#NAME}`` is ``length``, and that of ``${!NAME[@]}`` is ``indexes``. A subscript is ``@``, ``*``,
+    a number or a variable's name.
+    """
 
     line: int
     written: str

@@ -33,10 +33,11 @@ _C_STRING: Final = re.compile(r"\$'((?>(?:[^'\\]++|\\.)*))'", re.DOTALL)
 _BARE_VARIABLE: Final = re.compile(r"\$([A-Za-z_]\w*|[\d@*#?$!-])", re.ASCII)
 _BRACED_VARIABLE: Final = re.compile(
     r"(?P<length>#)?(?P<name>[A-Za-z_]\w*|\d{1,4}|[@*#])"
-    r"(?:\[(?P<subscript>[@*]|0|[1-9]\d{0,3})\])?"
+    r"(?:\[(?P<subscript>[@*]|0|[1-9]\d{0,3}|\$?[A-Za-z_]\w*|\$\{[A-Za-z_]\w*\})\])?"
     r"(?P<operator>:?[-=+?]|:[1-9](?=\})|(?=\}))",
     re.ASCII,
 )
+_INDEXES: Final = re.compile(r"\$\{!([A-Za-z_]\w*)\[@\]\}", re.ASCII)
 # Blanks or a comment after a line's backslash.
 _BROKEN_CONTINUATION: Final = re.compile(r"\\(?:[ \t]*#[^\n]*|[ \t]+)(?:\n|\Z)")
 
@@ -201,6 +202,8 @@ class WordParser(abc.ABC):
         start = self._position
         if variable := self._take(_BARE_VARIABLE):
             return VariablePart(line, variable[0], quoted, variable[1])
+        if indexes := self._take(_INDEXES):
+            return VariablePart(line, indexes[0], quoted, indexes[1], "@", "indexes")
         if self._is_next("${"):
             return self._parse_braced_variable(quoted=quoted)
         if self._is_next("$(("):
@@ -244,9 +247,8 @@ class WordParser(abc.ABC):
         if head is None or has_odd_quoting:
             return LiteralPart(UnknownPart(line, written, NOT_READ).to_mark(), quoted)
         operator = "length" if head["length"] else head["operator"]
-        return VariablePart(
-            line, written, quoted, head["name"], head["subscript"] or "", operator, tuple(operand)
-        )
+        subscript = (head["subscript"] or "").strip("${}")
+        return VariablePart(line, written, quoted, head["name"], subscript, operator, tuple(operand))
 
     def _parse_arithmetic(self, *, quoted: bool = True) -> ArithmeticPart:
         """Reads ``$((...))`` or ``((...))``. The expression keeps the inner pair of brackets."""

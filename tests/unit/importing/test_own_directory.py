@@ -125,7 +125,6 @@ def test_a_script_from_a_pipe_has_no_directory():
         'D=$(readlink "$0")',
         "D=$(readlink -f /usr/bin)",
         "D=$(cd .. && pwd)",
-        "D=$(pwd)",
         'D=`dirname "$0`',
         'dirname() { echo /x; }; D=$(dirname "$0")',
         """exec bash -c 'vllm serve "$(dirname "$0")"'""",

@@ -269,10 +269,13 @@ def test_what_is_dropped_is_listed_with_its_line(found):
         "{ nohup timeout 1d python -u /bin/vllm serve /m 2>&1; } > log &\nulimit -c 0"
     )
     assert engine.remarks == (
+        "not taken over from a.sh: 2>&1 >log (line 5), nohup (line 5), timeout 1d (line 5), python -u (line 5)",
+    )
+    assert engine.left_out == (
         (
             "not taken over from a.sh: ulimit -n 65535 (line 1), umask 077 (line 1), sysctl -w vm.swappiness=0 (line 2),"
             " echo 0 >/proc/sys/kernel/numa_balancing (line 3), pkill (line 4), ray start (line 4), hf (line 4),"
-            " 2>&1 >log (line 5), nohup (line 5), timeout 1d (line 5), python -u (line 5)"
+            " ulimit -c 0 (line 6)"
         ),
     )
 
