@@ -22,6 +22,7 @@ from kvtierd.host.view import HostView
 from kvtierd.node.host_setup import load_stored_plan
 from kvtierd.node.planning.host_plan import HostUse, find_host_use, waive_refusals_in_force
 from kvtierd.node.planning.inputs import inventory_of_this_host, make_toolchain
+from kvtierd.plan.engine_profile import EngineProfile, option_values
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.planner import make_plan
@@ -87,7 +88,11 @@ def build_context(
                 npu_smi_timeout_seconds=COMMAND_SECONDS,
                 python_timeout_seconds=COMMAND_SECONDS,
             )
-        return await inventory_of_this_host(settings, plugins, view=view, command_seconds=COMMAND_SECONDS)
+        given = option_values(normalize_command_words(engine_argv), EngineProfile())
+        words = [(name, value) for name, values in given for value in values]
+        return await inventory_of_this_host(
+            settings, plugins, view=view, command_seconds=COMMAND_SECONDS, further_words=words
+        )
 
     async def load_plan(inventory: Inventory) -> NodePlan:
         """Makes the node's plan. On a live host, allows for kvtierd's own processes, hugepages and last plan."""

@@ -5,6 +5,8 @@ Usage: ``PYTHON -c THIS_TEXT '{"start": ["-m", "sglang.launch_server"], "tables"
 The engine is started and interrupted when it parses its arguments: by then its parser has every option, and no card,
 port or model has been touched. The keys of JSON options are read from its source without running it. Prints one line of
 JSON with the fields of ``EngineProfile``. Needs only Python 3.8 and the standard library.
+
+The values that the parser is to judge come in ``VALUES_VARIABLE``, since every user can read a command line.
 """
 
 from __future__ import annotations
@@ -24,26 +26,49 @@ if TYPE_CHECKING:
     from typing import Any
 
 MARK = "KVTIERD-ENGINE "
-# The keys must be values of Form in kvtierd.plan.engine_profile, which this script cannot import.
-SAMPLES = {"word": "kvtierd", "whole": "1", "number": "1.5", "size": "1K", "object": "{}", "list": "[]"}
+VALUES_VARIABLE = "KVTIERD_OPTION_VALUES"  # a JSON list of [option, value, the value's digest]
+MAX_REASON_CHARS = 300
 
 
-def accepted_forms(action: argparse.Action) -> list[str]:
-    """Returns the forms of value that an option accepts, found by calling its type function with samples.
+def find_action(parser: argparse.ArgumentParser, name: str) -> argparse.Action | None:
+    """Returns the action of the option with this name, or of the only one that it abbreviates."""
+    actions = parser._option_string_actions
+    fitting = [name] if name in actions else [full for full in actions if full.startswith(name)]
+    return actions[fitting[0]] if len(fitting) == 1 else None
 
-    Returns ``["word"]`` for an option without a type, with choices, or that accepts no sample.
-    """
-    kind: Any = action.type
-    if kind is None or action.choices is not None:
-        return ["word"]
-    forms = []
-    for form, text in SAMPLES.items():
-        try:
-            kind(text)
-        except BaseException:
+
+def judge_values(parser: argparse.ArgumentParser, values: list[list[str]]) -> dict[str, str]:
+    """Returns the ``verdicts`` of ``EngineProfile``. Only an option's type and choices are tried, not its action."""
+    verdicts = {}
+    for name, value, digest in values:
+        action = find_action(parser, name)
+        # A FileType would open the file, and might empty it.
+        if action is None or action.nargs == 0 or type(action.type).__name__ == "FileType":
             continue
-        forms.append(form)
-    return forms or ["word"]
+        try:
+            parser._check_value(action, parser._get_value(action, value))
+            reason = ""
+        except argparse.ArgumentError as error:
+            reason = " ".join(error.message.split())[:MAX_REASON_CHARS] or "it gives no reason"
+        except BaseException:  # no verdict: the engine may only lack its cards here
+            continue
+        verdicts[f"{list_names(parser, action)[0]} {digest}"] = reason
+    return verdicts
+
+
+def list_names(parser: argparse.ArgumentParser, action: argparse.Action) -> list[str]:
+    """Returns all names of an option, also those that the help hides."""
+    return [name for name, named in parser._option_string_actions.items() if named is action]
+
+
+def describe_options(parser: argparse.ArgumentParser) -> list[dict[str, Any]]:
+    """Returns the ``EngineOption`` fields of each of the parser's options."""
+    options = []
+    old = getattr(parser, "_deprecated", ())
+    for action in {id(a): a for a in parser._option_string_actions.values()}.values():
+        is_old = action in old or bool(getattr(action, "deprecated", False))
+        options.append(describe_option(action, list_names(parser, action), is_old))
+    return options
 
 
 def describe_option(action: argparse.Action, names: list[str], deprecated: bool) -> dict[str, Any]:
@@ -53,7 +78,7 @@ def describe_option(action: argparse.Action, names: list[str], deprecated: bool)
     """
     option: dict[str, Any] = {"names": names}
     if action.nargs != 0:
-        option["accepts"] = accepted_forms(action)
+        option["accepts"] = ["word"]
     if action.choices is not None:
         option["choices"] = [str(choice) for choice in action.choices]
     if action.nargs not in (None, 0):
@@ -77,28 +102,21 @@ def find_subparser(parser: argparse.ArgumentParser, words: list[str]) -> argpars
     return parser
 
 
-def capture_options(start: list[str]) -> list[dict[str, Any]]:
-    """Runs the program in this process up to its argument parsing, and returns its options. argparse stays patched."""
-    options: list[dict[str, Any]] = []
+def capture_parser(start: list[str]) -> argparse.ArgumentParser | None:
+    """Runs the program in this process up to its argument parsing, and returns its parser. argparse stays patched."""
+    reached: list[argparse.ArgumentParser] = []
 
     # A BaseException, so that an "except Exception" in the engine does not catch it.
     class ParserReachedError(BaseException):
         pass
 
-    def collect_options_and_stop(self: argparse.ArgumentParser, *_: object) -> None:
-        """Stands in for ``parse_known_args``: appends the parser's options to the result, then raises."""
-        parser = find_subparser(self, start)
-        names: dict[int, list[str]] = {}
-        for name, action in parser._option_string_actions.items():  # also names that the help hides
-            names.setdefault(id(action), []).append(name)
-        old = getattr(parser, "_deprecated", ())
-        for action in {id(a): a for a in parser._option_string_actions.values()}.values():
-            is_old = action in old or bool(getattr(action, "deprecated", False))
-            options.append(describe_option(action, names[id(action)], is_old))
+    def keep_parser_and_stop(self: argparse.ArgumentParser, *_: object) -> None:
+        """Stands in for ``parse_known_args``."""
+        reached.append(find_subparser(self, start))
         raise ParserReachedError
 
     # parse_args calls this method too. It is never restored, since the process ends after one answer.
-    setattr(argparse.ArgumentParser, "parse_known_args", collect_options_and_stop)  # noqa: B010 - mypy refuses the plain way
+    setattr(argparse.ArgumentParser, "parse_known_args", keep_parser_and_stop)  # noqa: B010 - mypy refuses the plain way
     try:
         if start[0] == "-m":
             sys.argv = start[1:]
@@ -108,7 +126,7 @@ def capture_options(start: list[str]) -> list[dict[str, Any]]:
             runpy.run_path(start[0], run_name="__main__")
     except ParserReachedError:
         pass
-    return options
+    return reached[-1] if reached else None
 
 
 def find_package_files(path: str) -> Iterator[str]:
@@ -226,6 +244,7 @@ def message_of_raise(statement: ast.stmt) -> str:
 def main() -> None:
     """Prints the engine's profile as one marked JSON line and exits. The engine's own output goes to stderr."""
     request = json.loads(sys.argv[1])
+    values = json.loads(os.environ.pop(VALUES_VARIABLE, "[]"))
     answer = os.dup(1)
     os.dup2(2, 1)
     result: dict[str, Any] = {
@@ -234,9 +253,12 @@ def main() -> None:
     if request.get("files"):
         result.update(fingerprint_files(request["files"]))
     try:
-        result["options"] = capture_options(request["start"])
-        if not result["options"]:
+        parser = capture_parser(request["start"])
+        result["options"] = describe_options(parser) if parser else []
+        if parser is None or not result["options"]:
             result["problem"] = "it does not read its arguments with argparse"
+        elif values:
+            result["verdicts"] = judge_values(parser, values)
     except BaseException as error:
         result["problem"] = f"{type(error).__name__}: {error}"
     os.write(answer, f"\n{MARK}{json.dumps(result)}\n".encode())

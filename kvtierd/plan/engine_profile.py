@@ -3,25 +3,16 @@
 from __future__ import annotations
 
 import difflib
+import hashlib
 import json
 import re
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from pydantic import Field
 
 from kvtierd.plan.record import Record
 
-# The keys of SAMPLES in kvtierd.host.ask_engine must be among these. "word" is any text, so it is never the reason for a
-# complaint and needs no entry in _FORM_NAMES.
-Form = Literal["word", "whole", "number", "size", "object", "list"]
-_FORM_NAMES: dict[str, str] = {
-    "whole": "a whole number",
-    "number": "a number",
-    "size": "a size such as 32K",
-    "object": "a JSON object",
-    "list": "a JSON list",
-}
 NO_OBJECT: Final = "None"  # vLLM's value for an option that takes a JSON object and is to have none
 STORE_CONNECTORS: Final = frozenset(
     {
@@ -32,6 +23,8 @@ STORE_CONNECTORS: Final = frozenset(
     }
 )
 """The names that vllm-ascend's pool connector has had in different releases."""
+# vllm-ascend reads these among a connector's options, but not in the connectors' code, where a profile's keys are from.
+_KEYS_OF_THE_WORKER: Final = frozenset({"ascend_local_comm_res_path", "dspark_aux_hidden_state_layer_ids"})
 
 
 class EngineOption(Record):
@@ -39,7 +32,7 @@ class EngineOption(Record):
 
     Attributes:
         names: All its names, with their dashes.
-        accepts: Which forms of value it takes; none: it takes no value.
+        accepts: Empty if it takes no value. Its items mean nothing; the previous release needs "word" among them.
         choices: The only values it takes, where it says so.
         count: How many values, as argparse has it ("+", "*", "?", "2"); "": one.
         default: Its default, if that is a scalar.
@@ -48,7 +41,7 @@ class EngineOption(Record):
     """
 
     names: tuple[str, ...]
-    accepts: tuple[Form, ...] = ()
+    accepts: tuple[str, ...] = ()
     choices: tuple[str, ...] = ()
     count: str = ""
     default: bool | int | float | str | None = None
@@ -74,6 +67,7 @@ class EngineProfile(Record):
         tables: Option, or ``option.key`` for an object within it, -> the keys that it takes.
         fingerprints: Each of ``ProfileSource.files`` -> its SHA-256, or "" if it is missing. They are always those of the
             installed engine, also in a recorded profile, and empty if it could not be asked.
+        verdicts: Why the installed engine's parser rejects a value of the settings, or "" if it takes it. See ``verdict``.
         recorded: It came with the plugin, since the engine itself could not be asked.
         known: All versions that the plugin has profiles of, oldest first.
         problem: Why it could not be asked.
@@ -85,6 +79,7 @@ class EngineProfile(Record):
     options: tuple[EngineOption, ...] = ()
     tables: dict[str, OptionKeys] = Field(default_factory=dict)
     fingerprints: dict[str, str] = Field(default_factory=dict)
+    verdicts: dict[str, str] = Field(default_factory=dict)
     recorded: bool = False
     known: tuple[str, ...] = ()
     problem: str = ""
@@ -93,6 +88,10 @@ class EngineProfile(Record):
         """Returns the option of this name, given with or without its leading dashes, or ``None``."""
         wanted = name if name.startswith("-") else f"--{name}"
         return next((o for o in self.options if wanted in o.names), None)
+
+    def verdict(self, option: EngineOption, value: str) -> str | None:
+        """Returns why the installed engine's parser rejects this value; "" if it takes it, ``None`` if that is unknown."""
+        return self.verdicts.get(f"{option.names[0]} {digest_value(value)}")
 
     def meanings(self, written: str, names: Sequence[str]) -> list[str]:
         """Returns the ``names`` that ``written`` is, abbreviates or is an alias of. All are without leading dashes."""
@@ -220,34 +219,28 @@ def _value_problems(
         yield ArgumentProblem(f"{name} has no value")
     # Without a count the option takes one value; further words may be positional arguments.
     for value in values[: None if option.count else 1]:
-        if option.choices:
-            if value not in option.choices:
-                near = difflib.get_close_matches(value, option.choices, n=1)
-                hint = f"did you mean {near[0]!r}? " if near else ""
-                yield ArgumentProblem(
-                    f"{name} does not take {value!r}", f"{hint}it takes {', '.join(option.choices)}"
-                )
-        elif "word" not in option.accepts and not set(_value_forms(value)) & set(option.accepts):
+        verdict = profile.verdict(option, value)
+        # A parser compares with its choices after converting, so its verdict goes first.
+        if verdict != "" and option.choices and value not in option.choices:
+            near = difflib.get_close_matches(value, option.choices, n=1)
+            hint = f"did you mean {near[0]!r}? " if near else ""
             yield ArgumentProblem(
-                f"{name} takes {' or '.join(_FORM_NAMES[f] for f in option.accepts)}, not {value!r}"
+                f"{name} does not take {value!r}", f"{hint}it takes {', '.join(option.choices)}"
+            )
+        elif verdict:
+            yield ArgumentProblem(
+                f"{profile.package} {profile.version} rejects the value of {name}: {verdict}",
+                "the engine's --help shows what it takes",
             )
         else:
             yield from _json_key_problems(name.lstrip("-"), value, profile)
 
 
-def _value_forms(value: str) -> Iterator[Form]:
-    """Yields the forms, other than "word", as which this text can be read."""
-    if re.fullmatch(r"[+-]?\d+", value):
-        yield from ("whole", "number")
-    elif re.fullmatch(r"\d+(\.\d+)?[kKmMgGtT]i?", value):
-        yield "size"
-    elif re.fullmatch(r"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d+)?", value):
-        yield "number"
+def digest_value(value: str) -> str:
+    """Returns the hash by which a profile knows a value. It is the same however a JSON object or list is laid out."""
     parsed = _parse_json_or_none(value)
-    if isinstance(parsed, dict) or value == NO_OBJECT:
-        yield "object"
-    elif isinstance(parsed, list):
-        yield "list"
+    text = json.dumps(parsed, sort_keys=True) if isinstance(parsed, dict | list) else value
+    return hashlib.sha256(text.encode(errors="surrogatepass")).hexdigest()[:16]
 
 
 def _parse_json_or_none(text: str) -> Any:
@@ -273,7 +266,7 @@ def _json_key_problems(table: str, value: str, profile: EngineProfile) -> Iterat
                     yield ArgumentProblem(
                         f"{table}: {profile.package} {profile.version} refuses {key}: {keys.refused[key]}"
                     )
-                elif key not in keys.keys:
+                elif key not in keys.keys and not (inner and key in _KEYS_OF_THE_WORKER):
                     # The keys are all words found in the source, so something is always a little alike.
                     near = difflib.get_close_matches(key, keys.keys, n=1, cutoff=0.8)
                     hint = f"did you mean {near[0]}?" if near else "remove it"

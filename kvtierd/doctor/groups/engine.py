@@ -145,7 +145,8 @@ async def check_options(context: CheckContext) -> Outcome:
     for problem in argument_problems(line.words, profile, is_known=lambda value: "$" not in value):
         text = f"{problem.text}; {problem.hint}" if problem.hint else problem.text
         outcomes.append(fail(text) if problem.fatal else warn(text))
-    return worst(outcomes, f"{package} {profile.version} accepts all options")
+    unjudged = "" if profile.verdicts else "; its parser has not seen their values"
+    return worst(outcomes, f"{package} {profile.version} accepts all options{unjudged}")
 
 
 def _describe_engine(line: EngineLine) -> str:

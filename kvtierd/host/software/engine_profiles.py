@@ -17,12 +17,14 @@ from kvtierd.base.tasks import suppress_and_log
 from kvtierd.errors import KvtierError
 from kvtierd.host.ask_engine import MARK
 from kvtierd.host.software.environments import Run, describe_query_failure, load_cached_answers
+from kvtierd.host.software.option_values import OptionValue
 from kvtierd.plan.engine_profile import EngineProfile, ProfileSource
 from kvtierd.plan.runner.homes import IGNORE_WORKING_DIRECTORY
 
 QUERY_TIMEOUT_SECONDS = 120.0  # an engine imports thousands of files, perhaps for the first time
 ASK_AGAIN_SECONDS = 600.0  # after a failed query
 MAX_CACHED = 16
+MAX_CACHED_VALUES = 2000  # of one installation
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -38,6 +40,7 @@ class Installation:
         unreachable: Its image cannot be run now, so only an earlier answer can be had.
         overlays: Its mounts and PYTHONPATH, which can put other code in place of the installed one.
         user: Who runs the interpreter of this host, and so can shape the answer; "" for ourselves.
+        values: What its parser is to judge. ``run`` must have them in the variable that ``ask_engine`` reads.
     """
 
     package: str
@@ -50,6 +53,12 @@ class Installation:
     unreachable: bool = False
     overlays: tuple[str, ...] = ()
     user: str = ""
+    values: tuple[OptionValue, ...] = ()
+
+    @property
+    def value_ids(self) -> set[str]:
+        """The values as a cached answer lists them under ``asked``."""
+        return {f"{value.name} {value.digest}" for value in self.values}
 
 
 async def ask_engines(
@@ -61,7 +70,8 @@ async def ask_engines(
 ) -> tuple[EngineProfile, ...]:
     """Returns each installation's profile from ``cache``, or runs the engine to ask and caches the answer.
 
-    A failed query, or an unreachable image without a cached answer, gives a profile with a ``problem``.
+    An engine is asked again for values that it has not seen. A failed query, or an image that is unreachable for one,
+    gives a profile with a ``problem``, and with whatever is cached.
 
     A frequent caller passes the same ``failed`` each time, so that failed queries are not retried at once.
     """
@@ -82,24 +92,59 @@ async def ask_engines(
     to_ask = {
         key: installation
         for key, installation in zip(keys, installations, strict=True)
-        if key not in cached and key not in uncached and not installation.unreachable
+        if not _is_complete(cached.get(key), installation)
+        and key not in uncached
+        and not installation.unreachable
     }
     answers = await asyncio.gather(
         *(_query_profile(installation, seconds) for installation in to_ask.values())
     )
     uncached |= dict(zip(to_ask, answers, strict=True))
     failed |= {key: (monotonic_seconds(), uncached[key]) for key in to_ask if "problem" in uncached[key]}
-    if new := {key: answer for key, answer in uncached.items() if "problem" not in answer}:
-        latest = [*cached.items(), *new.items()][-MAX_CACHED:]
+    new = {
+        key: _with_earlier_verdicts(answer, cached.get(key, {}))
+        for key, answer in uncached.items()
+        if "problem" not in answer
+    }
+    if new:
+        latest = [*((key, answer) for key, answer in cached.items() if key not in new), *new.items()]
         with suppress_and_log("caching the engines' options", KvtierError):  # they are asked again next time
-            await asyncio.to_thread(file.write, dict(latest))
-    profiles = []
-    for key, installation in zip(keys, installations, strict=True):
-        answer = cached.get(key) or uncached.get(key) or {"problem": "its image cannot be run"}
-        place = installation.image or installation.python
-        origin = {"package": installation.package, "version": installation.version, "place": place}
-        profiles.append(EngineProfile.from_stored(answer | origin))
-    return tuple(profiles)
+            await asyncio.to_thread(file.write, dict(latest[-MAX_CACHED:]))
+    return tuple(
+        _build_profile(installation, new.get(key) or cached.get(key), uncached.get(key))
+        for key, installation in zip(keys, installations, strict=True)
+    )
+
+
+def _is_complete(answer: dict[str, Any] | None, installation: Installation) -> bool:
+    """Returns whether there is an answer, and the engine has seen all of the installation's values for it."""
+    return answer is not None and installation.value_ids <= set(answer.get("asked", ()))
+
+
+def _with_earlier_verdicts(answer: dict[str, Any], earlier: dict[str, Any]) -> dict[str, Any]:
+    """Returns the answer with the verdicts of an earlier one too, so that a rollback need not wait for the engine."""
+    asked = {*earlier.get("asked", ()), *answer["asked"]}
+    if len(asked) > MAX_CACHED_VALUES:
+        return answer
+    return answer | {
+        "asked": sorted(asked),
+        "verdicts": earlier.get("verdicts", {}) | answer.get("verdicts", {}),
+    }
+
+
+def _build_profile(
+    installation: Installation, good: dict[str, Any] | None, failed: dict[str, Any] | None
+) -> EngineProfile:
+    """Returns the profile of the last good answer, with the problem of the failed one if the good one lacks something."""
+    failed = failed or {"problem": "its image cannot be run"}
+    answer = dict(good or failed)
+    if not _is_complete(good, installation):
+        answer["problem"] = failed["problem"]
+    digests = {value.digest for value in installation.values}
+    verdicts = {key: why for key, why in answer.get("verdicts", {}).items() if key.split()[-1] in digests}
+    place = installation.image or installation.python
+    origin = {"package": installation.package, "version": installation.version, "place": place}
+    return EngineProfile.from_stored(answer | origin | {"verdicts": verdicts})
 
 
 def _has_edited_files(answer: dict[str, Any]) -> bool:
@@ -161,4 +206,4 @@ async def _query_profile(installation: Installation, seconds: float) -> dict[str
         return {
             "problem": f"{installation.package} gave an answer that cannot be read: {str(error).splitlines()[0]}"
         }
-    return answer
+    return answer | {"asked": sorted(installation.value_ids)}

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import os
 import shutil
 import sys
+from collections.abc import Sequence
 from importlib import resources
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -159,6 +161,7 @@ async def inventory_of_this_host(
     *,
     view: HostView | None = None,
     command_seconds: float | None = None,
+    further_words: Sequence[tuple[str, str]] = (),
 ) -> Inventory:
     """Takes the inventory of this host (or of ``view``), including the interpreters in the settings.
 
@@ -166,6 +169,7 @@ async def inventory_of_this_host(
     model and ``config`` files.
 
     ``command_seconds``: how long npu-smi and each interpreter may take; default: as ``take_inventory`` says.
+    ``further_words``: options, each with a value, that the engines are to judge beside those of the settings.
     """
     # Imported late: planning from a recorded inventory does not need these and should start fast.
     from kvtierd.host.inventory import take_inventory
@@ -206,7 +210,9 @@ async def inventory_of_this_host(
     asker = EnvironmentProber(host, settings, make_toolchain(settings), inventory)
     environments = await asker.probe_environments(packages, cache, command_seconds or ASK_SECONDS)
     inventory = inventory.model_copy(update={"environments": environments})
-    engines = installed_engines(asker, plugins, inventory, default_python=pythons[0])
+    engines = installed_engines(
+        asker, plugins, inventory, default_python=pythons[0], further_words=further_words
+    )
     if command_seconds is None:
         profiles = await ask_engines(engines, cache, failed=_FAILED_QUERIES)
     else:
@@ -227,15 +233,23 @@ def _with_emulated_shm(inventory: Inventory, settings: Settings) -> Inventory:
 
 
 def installed_engines(
-    asker: EnvironmentProber, plugins: PluginSet, inventory: Inventory, *, default_python: str
+    asker: EnvironmentProber,
+    plugins: PluginSet,
+    inventory: Inventory,
+    *,
+    default_python: str,
+    further_words: Sequence[tuple[str, str]] = (),
 ) -> list[Installation]:
     """Returns the distinct installations of the settings' engines that can be asked for their options.
 
     An engine without its package or a working plugin is left out. An image with a problem stays, marked unreachable.
     """
+    from kvtierd.host.ask_engine import VALUES_VARIABLE
     from kvtierd.host.software.engine_profiles import Installation
+    from kvtierd.host.software.option_values import choose_values, words_of_args
 
     installations: dict[tuple[str, str], Installation] = {}
+    words: dict[tuple[str, str], list[tuple[str, str]]] = {}  # of all engines of an installation
     for engine in asker.settings.engine:
         driver = plugins.bounded.get(engine.plugin)
         start = find_start_environment(asker.settings, engine, inventory)
@@ -253,17 +267,21 @@ def installed_engines(
             continue  # the planner meets the same fault, and leaves this engine out with a note
         if source.start:
             overlays = (*start.mounts, paths.get("PYTHONPATH", ""))
-            installations[driver.package, start.image or python] = Installation(
+            key = (driver.package, start.image or python)
+            words.setdefault(key, [*further_words]).extend(words_of_args(engine.args))
+            values = choose_values(words[key])
+            installations[key] = Installation(
                 driver.package,
                 version,
                 python,
                 source,
-                asker.make_runner(engine, env),
+                asker.make_runner(engine, {**env, VALUES_VARIABLE: json.dumps(values)}),
                 start.image,
                 start.image_id,
                 unreachable=bool(start.image and start.problem),
                 overlays=overlays if source.files else (),
                 user=engine.user if engine.user and not start.image else "",
+                values=values,
             )
     return list(installations.values())
 

@@ -156,13 +156,14 @@ def _choose_profile(
     # This must equal the place under which kvtierd.host.software.engine_profiles.ask_engines reports the profile.
     place = engine.image if engine.runner == "docker" else _engine_python(node, engine)
     reported = node.inventory.profile_in(place or "", driver.package)
-    if reported is not None and reported.options:
-        return reported
     if reported is not None and reported.problem:
+        unchecked = "new values" if reported.options else "options"
         node.remarks.note(
             "engine.not-asked",
-            f"engine {engine.name}: its options are not checked against the installed engine: {reported.problem}",
+            f"engine {engine.name}: its {unchecked} are not checked against the installed engine: {reported.problem}",
         )
+    if reported is not None and reported.options:
+        return reported
     source = getattr(driver, "profile", None)
     recorded: EngineProfile = source(version).recorded if source is not None else EngineProfile()
     # An engine that does not get as far as its options, for instance without a card, still tells its fingerprints.

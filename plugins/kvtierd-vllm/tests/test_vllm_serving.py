@@ -14,7 +14,7 @@ from kvtierd.plan.engine_profile import EngineOption, EngineProfile
 
 OPTION = "disable-access-log-for-endpoints"
 HAS = EngineProfile(version="0.35.0", options=(EngineOption(names=(f"--{OPTION}",), accepts=("word",)),))
-OTHER = EngineProfile(version="0.35.0", options=(EngineOption(names=("--port",), accepts=("whole",)),))
+OTHER = EngineProfile(version="0.35.0", options=(EngineOption(names=("--port",), accepts=("word",)),))
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ async def test_an_engine_names_its_options_and_is_asked_once(tmp_path):
     engine = installed()
     (profile,) = await ask_engines([engine], tmp_path)
     assert (profile.package, profile.place, profile.problem) == ("kvtierd-refengine", sys.executable, "")
-    assert profile.option("port").accepts == ("whole",)
+    assert profile.option("port").accepts == ("word",)
     assert profile.option("l3").choices or profile.option("l3").accepts
     assert profile.tables["l3"].keys
     assert await ask_engines([engine], tmp_path) == (profile,)

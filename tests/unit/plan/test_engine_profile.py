@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from kvtierd.plan.engine_profile import EngineProfile, argument_problems
+from kvtierd.plan.engine_profile import EngineProfile, argument_problems, digest_value
 
 PROFILE = EngineProfile.from_stored(
     {
@@ -25,6 +25,10 @@ PROFILE = EngineProfile.from_stored(
             {"names": ["--more"], "accepts": ["object"]},
             {"names": ["--transfer"], "accepts": ["object"]},
         ],
+        "verdicts": {
+            f"--tensor-parallel-size {digest_value('two')}": "no int",
+            f"--dtype {digest_value('HALF')}": "",
+        },
         "tables": {
             "more": {
                 "keys": ["known"],
@@ -47,6 +51,8 @@ def said(words: str) -> list[tuple[str, bool]]:
     "words",
     [
         "--tensor-parallel-size 2 -tp 2 --tensor_parallel_size=2 --max-model-len 32K --memory 0.9 --memory 1",
+        # Forms that an earlier release has stored decide nothing, and the parser's verdict goes before the choices.
+        "--memory None --max-model-len auto --name two --dtype HALF",
         "--name -1 --api-key a b c --dtype half --enable-x --no-enable-x --tensor-parallel 4",
         '--more {"known":1} --more.known 1 --transfer {"of":[{"extra":{"backend":"x"}}]}',
     ],
@@ -59,14 +65,12 @@ def test_what_fits_is_silent(words):
     ("words", "text", "fatal"),
     [
         ("--max-model-lex 2K", "engine 2.0 has no option --max-model-lex | did you mean --max-model-len?", True),
-        ("--tensor-parallel-size two", "--tensor-parallel-size takes a whole number, not 'two' | ", True),
-        ("--max-model-len 1.5", "--max-model-len takes a whole number or a size such as 32K, not '1.5' | ", True),
+        ("-tp two", "engine 2.0 rejects the value of -tp: no int | the engine's --help shows what it takes", True),
         ("--dtype haf", "--dtype does not take 'haf' | did you mean 'half'? it takes auto, half", True),
         ("--enable-x true", "--enable-x takes no value, and 'true' is one | ", True),
         ("--name", "--name has no value | ", True),
         ("--old", "engine 2.0 stops at --old: use --new N | ", True),
         ("--aged", "--aged is deprecated in engine 2.0 | write --fresh instead", False),
-        ("--more x", "--more takes a JSON object, not 'x' | ", True),
         ('--more {"gone":1}', "more: engine 2.0 refuses gone: gone has been replaced by known | ", True),
         ('--more {"knwn":1}', "more: engine 2.0 knows no knwn | did you mean known?", True),
         ('--transfer {"extra":{"bakend":1}}', "transfer: engine 2.0 knows no bakend | did you mean backend?", False),
