@@ -30,7 +30,16 @@ from kvtierd_vllm.hosts import (
 )
 from kvtierd_vllm.pool_use import embedding_sign
 from kvtierd_vllm.rank_servers import VLLM_RPC_PORT, identify_whole_engine, join_ranks
-from kvtierd_vllm.transfer import DEFAULT_CONNECTOR, DIRECT_FIELDS, L3_KEY, OPTIONS_KEY, SIDES, role_of
+from kvtierd_vllm.transfer import (
+    DEFAULT_CONNECTOR,
+    DIRECT_FIELDS,
+    L3_KEY,
+    OPTIONS_KEY,
+    OUTERMOST_OPTIONS,
+    SIDES,
+    extra_config_of,
+    role_of,
+)
 
 _TRANSFER: Final = "kv-transfer-config"
 # Options, and the variables that do the same.
@@ -269,8 +278,12 @@ def _import_transfer_options(outer: Any, connectors: Any, stores: Any) -> tuple[
             k: v for k, v in (store.get("kv_connector_extra_config") or {}).items() if k not in managed_keys
         }
     role = role_of(outer)
+    # Of a MultiConnector's own table, the engine reads only these.
+    outermost = {name: value for name, value in extra_config_of(outer).items() if name in OUTERMOST_OPTIONS}
+    if not others:
+        table |= outermost
     for other in others:
-        extra = dict(other.get("kv_connector_extra_config") or {})
+        extra = dict(other.get("kv_connector_extra_config") or {}) | outermost
         table |= {side: extra.pop(side) for side in SIDES if side in extra}
         if other.get("kv_port"):
             table["kv_port"] = int(other["kv_port"])

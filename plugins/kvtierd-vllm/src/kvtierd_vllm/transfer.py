@@ -35,6 +35,10 @@ DIRECT_FIELDS: Final = (
     *("kv_rank", "kv_parallel_size", "kv_ip"),
 )
 """Fields of vLLM's own that go to the connector beside the pool's."""
+OUTERMOST_OPTIONS: Final = ("ascend_local_comm_res_path", "dspark_aux_hidden_state_layer_ids")
+"""Options that vllm-ascend reads only in the outermost ``kv_connector_extra_config``, whichever connector that is."""
+# Its ratio of prefill's to decode's heads is worked out from the sides in the outermost table, and is 1 without them.
+_NEEDS_OUTERMOST_SIDES: Final = "MooncakeLayerwiseConnector"
 
 # Renamed options of decode engines: old name -> new name.
 _RENAMED: Final = {"consumer_is_to_put": "save_decode_cache", "consumer_is_to_load": "enable_lookup"}
@@ -207,6 +211,11 @@ def build_ascend_transfer(
     role = ROLES[context.role]
     store_options = _translate_store_options(context, options, context.profile, remarks)
     policy = options.kv_load_failure_policy
+    direct = _build_direct_connector(context, options, remarks)
+    if direct is not None:
+        store_options = {
+            name: value for name, value in store_options.items() if name not in OUTERMOST_OPTIONS
+        }
     store = KvTransferConfig(
         kv_connector="AscendStoreConnector",
         kv_role=role,
@@ -216,7 +225,6 @@ def build_ascend_transfer(
             **store_options,
         },
     )
-    direct = _build_direct_connector(context, options, remarks)
     if direct is None:
         fields = options.model_dump(include=set(DIRECT_FIELDS), exclude_none=True)
         return store.model_copy(update={"kv_load_failure_policy": policy, **fields}) if with_pool else None
@@ -227,14 +235,27 @@ def build_ascend_transfer(
         why = f"a decode engine of vllm-ascend {context.version} opens the pool with HDK {DECODE_HDK} or later, not {driver}"
         remarks.note("engine.decode-pool", f"{why}: it runs without; prefill engines use the pool")
         return direct.model_copy(update={"kv_load_failure_policy": policy})
+    # vLLM hands the outer engine_id to each connector, and raises a TypeError if one has its own.
+    inner = direct.fields()
+    engine_id = {"engine_id": inner.pop("engine_id")} if "engine_id" in inner else {}
     return KvTransferConfig(
         kv_connector="MultiConnector",
         kv_role=role,
         kv_load_failure_policy=policy,
         # without_store relies on this order.
-        kv_connector_extra_config={"connectors": [direct.fields(), store.fields()]},
-        **options.model_dump(include={"engine_id"}, exclude_none=True),
+        kv_connector_extra_config={"connectors": [inner, store.fields()], **_outermost_options(direct)},
+        **engine_id,
     )
+
+
+def _outermost_options(direct: KvTransferConfig) -> dict[str, Any]:
+    """Returns the connector's options that vllm-ascend would not find within a MultiConnector."""
+    extra = direct.kv_connector_extra_config
+    tensor_sizes = [side.get("tp_size") for name in SIDES if isinstance(side := extra.get(name), dict)]
+    is_uneven = len(tensor_sizes) == len(SIDES) and tensor_sizes[0] != tensor_sizes[1]
+    needs_sides = direct.kv_connector == _NEEDS_OUTERMOST_SIDES and is_uneven
+    names = (*OUTERMOST_OPTIONS, *(SIDES if needs_sides else ()))
+    return {name: extra[name] for name in names if name in extra}
 
 
 def _build_direct_connector(
@@ -261,12 +282,13 @@ def _build_direct_connector(
         )
     if context.role != "both" and connector.startswith("Mooncake"):
         note_random_port(context, kv_port(context, options), remarks)
-    sides = options.model_dump(include=set(SIDES), exclude_none=True)
+    # Without the pool this connector is the outermost, so it has these options wherever the operator has written them.
+    shared = options.model_dump(include={*SIDES, *OUTERMOST_OPTIONS}, exclude_none=True)
     return KvTransferConfig(
         kv_connector=connector,
         kv_role=ROLES[context.role],
         kv_port=str(kv_port(context, options)) if context.role != "both" or options.kv_port else None,
-        kv_connector_extra_config=sides | (options.kv_connector_extra_config or {}),
+        kv_connector_extra_config=shared | (options.kv_connector_extra_config or {}),
         **options.model_dump(include=set(DIRECT_FIELDS), exclude_none=True),
     )
 
@@ -294,13 +316,15 @@ def _is_decode_first(connector: Mapping[str, Any]) -> bool:
 def without_store(rendered: str) -> str | None:
     """Returns a rendered MultiConnector's first connector alone, as JSON; ``None`` for any other config.
 
-    That is the connector between prefill and decode, and it keeps the failure policy. The second must be the pool's.
+    That is the connector between prefill and decode. It keeps the failure policy and the id. The second must be the
+    pool's.
     """
     config = KvTransferConfig.model_validate_json(rendered)
     if config.kv_connector != "MultiConnector":
         return None
     direct, _store = config.kv_connector_extra_config["connectors"]
-    return KvTransferConfig(**direct, kv_load_failure_policy=config.kv_load_failure_policy).to_json()
+    outer = config.model_dump(include={"kv_load_failure_policy", "engine_id"})
+    return KvTransferConfig(**direct | outer).to_json()
 
 
 def kv_port(context: EngineContext, options: TransferOptions) -> int:
