@@ -121,3 +121,15 @@ def test_ranks_as_separate_engines_keep_working_with_a_warning(second_rpc_port, 
     )
     assert plan.refusals == ()
     assert any(note.code == "engine.separate-ranks" for note in plan.notes) is is_warned
+
+
+@pytest.mark.parametrize("written", [{}, {MULTI_PORT: True}])
+@pytest.mark.parametrize(("version", "size", "ports"), [("0.30.0", 2, 0), ("0.30.0", 1, 2), ("0.35.0", 2, 2)])
+def test_ranks_that_split_a_prefill_get_ports_only_where_vllm_gives_them_their_devices(
+    written, version, size, ports
+):
+    args = TWO_RANKS | written | {"prefill-context-parallel-size": size}
+    made = launch(args, version=version, devices=tuple(range(2 * size)))
+    assert (len(made.rank_ports), refused(made)) == (ports, [])
+    assert (f"--{MULTI_PORT}" in made.argv) == bool(ports)
+    assert ("engine.one-port" in noted(made)) == (not ports)

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from kvtierd.plugin_api import EngineContext, Remarks
 from kvtierd_vllm.arguments import canonical_name, read_count, with_canonical_names
+from kvtierd_vllm.forms import parse_release
 from kvtierd_vllm.hosts import (
     ADDRESS_OPTION,
     API_SERVERS_OPTION,
@@ -31,6 +32,8 @@ VLLM_RPC_PORT: Final = 29550
 _VLLM_SUPERVISOR_PORT: Final = 9256
 _VLLM_HTTP_PORT: Final = 8000
 _MAX_LOCAL_RANKS: Final = 256
+_PREFILL_CONTEXT_OPTION: Final = "prefill-context-parallel-size"
+_PORTS_WITH_PREFILL_CONTEXT_SINCE: Final = (0, 35)
 
 
 def with_rank_servers(context: EngineContext, remarks: Remarks) -> EngineContext:
@@ -44,8 +47,8 @@ def with_rank_servers(context: EngineContext, remarks: Remarks) -> EngineContext
     is_wanted = args_by_name.get(MULTI_PORT_OPTION, context.route_to_ranks) is True
     if not is_wanted or local < 2:
         return context
-    if context.profile.has(MULTI_PORT_OPTION) is False:
-        _note_one_port(context, local, "this version has no port for each rank", remarks)
+    if why := _why_not_in_this_version(context, args_by_name):
+        _note_one_port(context, local, why, remarks)
         # With the hybrid mode, each host of the engine still has a server.
         instead = {HYBRID_OPTION: True} if is_written and size > local else {}
         return _with_args(context, instead, without={MULTI_PORT_OPTION, SUPERVISOR_PORT_OPTION})
@@ -60,6 +63,19 @@ def with_rank_servers(context: EngineContext, remarks: Remarks) -> EngineContext
         defaults[RPC_PORT_OPTION] = DEFAULT_RPC_PORT + offset
     added = {name: value for name, value in defaults.items() if name not in args_by_name}
     return _with_args(context, {MULTI_PORT_OPTION: True, **added}, without={API_SERVERS_OPTION})
+
+
+def _why_not_in_this_version(context: EngineContext, args_by_name: Mapping[str, Any]) -> str | None:
+    """Returns why this version of the engine cannot give each rank a port, or ``None``."""
+    if context.profile.has(MULTI_PORT_OPTION) is False:
+        return "this version has no port for each rank"
+    release = parse_release(context.version)
+    splits_prefill = (
+        read_count(context.file_args | dict(args_by_name), _PREFILL_CONTEXT_OPTION, Remarks()) > 1
+    )
+    if splits_prefill and release is not None and release < _PORTS_WITH_PREFILL_CONTEXT_SINCE:
+        return f"before 0.35, a rank with its own port gets too few devices for {_PREFILL_CONTEXT_OPTION}"
+    return None
 
 
 def _port_offset(http_port: int) -> int:
