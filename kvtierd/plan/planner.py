@@ -183,7 +183,8 @@ def _run_planning_pass(
                 total_pool_bytes(pool), node.inventory.fabric_memory_bytes, node.version, node.remarks
             )
         if not node.emulated:
-            note_minimums(node.inventory, pool.protocol, node.version, node.remarks)
+            hosts = len(node.settings.cluster.nodes)
+            note_minimums(node.inventory, pool.protocol, node.version, node.remarks, hosts=hosts)
         check_cluster(node.settings, node.name, node.remarks)
         check_direct(node.settings, node.version, node.remarks)
         memcache = _plan_memcache_conf(node, pool, adjustments, ssd)

@@ -179,9 +179,10 @@ async def check_memcache_minimums(context: CheckContext) -> Outcome:
         return absent("no pool is planned")
     firmware_home = _firmware_home(context, inventory.ascend.driver_home or DEFAULT_HOME)
     firmware_info = parse_info(context.view.text(f"{firmware_home}/firmware/version.info") or "")
+    hosts = len(context.settings.cluster.nodes) if context.settings else 1
     outcomes = [
-        warn(unmet.found, f"if kvtierctl trial fails, {unmet.remedy}")
-        for unmet in find_unmet_minimums(inventory, protocol, firmware_info.get("Version", ""))
+        warn(unmet.found, f"if {unmet.test} fails, {unmet.remedy}")
+        for unmet in find_unmet_minimums(inventory, protocol, firmware_info.get("Version", ""), hosts=hosts)
     ]
     outcomes += await context.plan_findings(ABOVE_LIMIT)
     return worst(outcomes, f"nothing is known to be below the minimums for {protocol}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import re
 from collections.abc import Iterable, Sequence
@@ -33,6 +34,7 @@ from kvtierd.quantities import format_size
 
 __all__ = ["GROUP"]
 
+_SIGNATURE_SETTINGS = {"custom-op-secverify-enable": "True", "custom-op-secverify-mode": "0"}
 _READ_BY_HAND = "read npu-smi info yourself; if its tables look right, this driver needs a newer kvtierd"
 
 
@@ -96,6 +98,44 @@ async def check_health(context: CheckContext) -> Outcome:
     if silent == len(inventory.npus):
         return unknown("npu-smi reports no health status")
     return _worst_with_all_findings(outcomes, f"{len(inventory.npus) - silent} dies OK")
+
+
+@GROUP.check(
+    "signatures",
+    title="Signatures of custom operators",
+    why="On A5, MemCache loads operators of its own, and a card that checks their signatures may refuse them.",
+    fix="if you accept unsigned operators, run for each card: npu-smi set -t custom-op-secverify-enable -i CARD -d 1,"
+    " then npu-smi set -t custom-op-secverify-mode -i CARD -d 0",
+    unless=why_no_npus,
+)
+async def check_operator_signatures(context: CheckContext) -> Outcome:
+    """Each card of an A5 has the two ``custom-op-secverify`` settings of vllm-ascend's pool guide.
+
+    Warns otherwise. Unknown if npu-smi does not report them. Does not apply to other series, or without a pool.
+    """
+    npus = (await context.inventory()).npus
+    if detect_series(npus).series != "A5":
+        return absent("the cards are no A5")
+    if context.settings is not None and not context.settings.has_pool:
+        return absent("no pool is planned")
+    cards = sorted({npu.card for npu in npus})
+    queries = (_check_card_setting(context, card, name) for card in cards for name in _SIGNATURE_SETTINGS)
+    outcomes = [outcome for outcome in await asyncio.gather(*queries) if outcome is not None]
+    return _worst_with_all_findings(outcomes, f"{len(cards)} cards take unsigned operators")
+
+
+async def _check_card_setting(context: CheckContext, card: int, name: str) -> Outcome | None:
+    """Returns what is amiss with one of a card's ``_SIGNATURE_SETTINGS``, or ``None``."""
+    answer = await context.run("npu-smi", "info", "-t", name, "-i", str(card))
+    match = re.search(rf"{name}\s*:\s*(\w+)", answer.stdout, re.IGNORECASE)
+    if match is None:
+        return unknown(f"card {card}: npu-smi does not report {name}")
+    needed = _SIGNATURE_SETTINGS[name]
+    return (
+        None
+        if match[1].lower() == needed.lower()
+        else warn(f"card {card}: {name} is {match[1]}, not {needed}")
+    )
 
 
 @GROUP.check(

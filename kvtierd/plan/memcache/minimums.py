@@ -1,4 +1,6 @@
-"""Compares a host with the minimums of MemCache's compatibility page and MemFabric's FAQ. They are only warned of."""
+"""Compares a host with the minimums of MemCache's compatibility page and MemFabric's FAQ, and with those of
+vllm-ascend's checker for pools. They are only warned of.
+"""
 
 from __future__ import annotations
 
@@ -7,10 +9,12 @@ from typing import Final, NamedTuple
 
 from kvtierd.plan.inventory import AscendInstall, Inventory
 from kvtierd.plan.remarks import Remarks
+from kvtierd.plan.series import detect_series
 from kvtierd.quantities import KIB, format_size
 
 MIN_DRIVER: Final = "25.5.1"
 MIN_SDMA_KERNEL: Final = "5.10"
+MIN_A3_CLUSTER_KERNEL: Final = "6.6"
 MIN_SDMA_FIRMWARE: Final = "7.8.0.6.201"
 # The Innerversion of driver 25.5.0, from which on MemFabric lets the driver allocate the pool's memory.
 ALLOCATING_DRIVER: Final = "V100R001C23SPC005B219"
@@ -22,10 +26,11 @@ _FIRST_BROKEN_OPENEULER_BUILD: Final = 114
 
 
 class UnmetMinimum(NamedTuple):
-    """What the host lacks, and what mends it."""
+    """What the host lacks, what mends it, and what shows whether that is needed."""
 
     found: str
     remedy: str
+    test: str = "kvtierctl trial"
 
 
 def is_version_below(version: str, minimum: str) -> bool:
@@ -40,10 +45,12 @@ def predates_allocating_driver(ascend: AscendInstall) -> bool:
     return _OLDEST_OF_THE_OLD_NUMBERS <= numbers < _parse_inner_version(ALLOCATING_DRIVER)
 
 
-def find_unmet_minimums(inventory: Inventory, protocol: str, firmware: str = "") -> list[UnmetMinimum]:
+def find_unmet_minimums(
+    inventory: Inventory, protocol: str, firmware: str = "", *, hosts: int = 1
+) -> list[UnmetMinimum]:
     """Returns what the host lacks for device_rdma or device_sdma; empty for any other protocol.
 
-    An unknown version counts as sufficient.
+    ``hosts`` share the pool. An unknown version counts as sufficient.
     """
     if protocol not in {"device_rdma", "device_sdma"}:
         return []  # upstream names none
@@ -56,13 +63,21 @@ def find_unmet_minimums(inventory: Inventory, protocol: str, firmware: str = "")
             found = f"MemCache asks for {part} {minimum} with {protocol}, and this host has {version}"
             unmet.append(UnmetMinimum(found, f"upgrade the {part}"))
 
+    is_a3_cluster = hosts > 1 and detect_series(inventory.npus).series == "A3"
+    if is_a3_cluster and is_version_below(inventory.kernel, MIN_A3_CLUSTER_KERNEL):
+        found = (
+            f"vllm-ascend asks for kernel {MIN_A3_CLUSTER_KERNEL} for a pool over several A3 hosts,"
+            f" and this host has {inventory.kernel}"
+        )
+        unmet.append(UnmetMinimum(found, "upgrade the kernel", "kvtierctl verify across two hosts"))
+
     build = _OPENEULER_6_6.match(inventory.kernel)
     if protocol == "device_sdma" and build and int(build[1]) >= _FIRST_BROKEN_OPENEULER_BUILD:
         found = (
             "the driver is reported to get no memory for the pool from openEuler's kernels since"
             f" 6.6.0-{_FIRST_BROKEN_OPENEULER_BUILD}, and this host has {inventory.kernel}"
         )
-        unmet.append(UnmetMinimum(found, "boot an earlier kernel"))
+        unmet.append(UnmetMinimum(found, f"boot a build of 6.6.0 before {_FIRST_BROKEN_OPENEULER_BUILD}"))
     if protocol == "device_rdma" and inventory.kernel_page_size_bytes != 4 * KIB:
         found = (
             "MemCache has confirmed device_rdma only with pages of 4 KiB, and this kernel's have"
@@ -72,10 +87,10 @@ def find_unmet_minimums(inventory: Inventory, protocol: str, firmware: str = "")
     return unmet
 
 
-def note_minimums(inventory: Inventory, protocol: str, version: str, remarks: Remarks) -> None:
+def note_minimums(inventory: Inventory, protocol: str, version: str, remarks: Remarks, *, hosts: int) -> None:
     """Adds a note for each unmet minimum, and for a step of the installation that this MemCache may need."""
-    for unmet in find_unmet_minimums(inventory, protocol):
-        remarks.note("memcache.minimums", f"{unmet.found}. If kvtierctl trial fails, {unmet.remedy}")
+    for unmet in find_unmet_minimums(inventory, protocol, hosts=hosts):
+        remarks.note("memcache.minimums", f"{unmet.found}. If {unmet.test} fails, {unmet.remedy}")
     if protocol == "device_rdma" and _leading_numbers(version) > (1, 3, 0):
         remarks.note(
             "memcache.card-kernel",

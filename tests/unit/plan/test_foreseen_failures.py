@@ -145,6 +145,21 @@ def test_upstreams_minimums_are_warnings(name, changes, words):
     assert (made.refusals, notes(made).get("memcache.minimums")) == ((), words and Mentions(words))
 
 
+@pytest.mark.parametrize(
+    ("name", "hosts", "kernel", "is_unmet"),
+    [
+        ("a3-16dies", 2, "5.10.0", True),
+        ("a3-16dies", 1, "5.10.0", False),
+        ("a3-16dies", 2, "6.6.0-98.0.0.103.oe2403sp2.aarch64", False),
+        ("a2-8cards", 2, "5.10.0", False),
+    ],
+)
+def test_a_pool_over_several_a3_hosts_needs_a_later_kernel(name, hosts, kernel, is_unmet):
+    cluster = {"mode": "static", "master": "a", "peers": PEERS[:hosts]}
+    made = plan(configured(cluster=cluster), machine(name, kernel=kernel), node="a")
+    assert notes(made).get("memcache.minimums") == (Mentions("kernel 6.6") if is_unmet else None)
+
+
 def test_mfcli_is_advised_only_where_it_exists_and_may_help():
     assert "mfcli" not in str(plan(configured(), machine("a3-16dies", memcache="1.2.0")).notes)
     assert "mfcli mem scan" in str(plan(configured(), machine("a3-16dies", memcache="1.2.1")).notes)
