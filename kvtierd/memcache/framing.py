@@ -39,6 +39,8 @@ RESULT_OK = 0
 RESULT_NOT_LINKED = -3014  # what a client itself reports while its link is down
 RESULT_NOT_FOUND = -3102
 
+# What struct raises for an offset beyond the frame, and for one that a damaged count has driven beyond 63 bits.
+_DAMAGE_ERRORS = (struct.error, OverflowError)
 _U64 = struct.Struct("<Q")
 _U32 = struct.Struct("<I")
 _I32 = struct.Struct("<i")
@@ -293,7 +295,7 @@ def request_keys(opcode: int, raw: bytes) -> tuple[list[bytes], list[int]]:
                 padding_bytes = -size_bytes % _ALLOC_UNIT_BYTES
                 sizes.append((size_bytes + padding_bytes) * copies)
                 at += _ALLOC_OPTIONS.size + 4 * ranks + 4
-    except (KeyError, OverflowError, struct.error):
+    except (KeyError, *_DAMAGE_ERRORS):
         return [], []
     return (keys, sizes) if at <= len(raw) else ([], [])
 
@@ -321,7 +323,7 @@ def parse_copy_request(opcode: int, raw: bytes) -> tuple[int, bool]:
         _size_bytes, _copies, _medium, ranks = _ALLOC_OPTIONS.unpack_from(raw, at)
         options_bytes = _ALLOC_OPTIONS.size + 4 * ranks + 4  # the same for each key
         (flags,) = _U32.unpack_from(raw, at + options_bytes - 4)
-    except struct.error:
+    except _DAMAGE_ERRORS:
         return 0, False
     operation_at = at + count * options_bytes + 4  # behind the flags of the whole call
     return int.from_bytes(raw[operation_at : operation_at + 8], "little"), bool(flags & _CALLER_COPIES)
@@ -338,7 +340,7 @@ def finished_operations(opcode: int, raw: bytes, keys: int) -> dict[int, int]:
         if not has_one_for_each_key:  # as in older versions
             return {_U64.unpack_from(raw, len(raw) - 8)[0]: keys}
         operations = struct.unpack_from(f"<{keys}Q", raw, at)
-    except struct.error:
+    except _DAMAGE_ERRORS:
         return {}
     if operations.count(operations[0]) == keys:
         return {operations[0]: keys}
@@ -429,7 +431,7 @@ def _parse_registration_at(raw: bytes, at: int) -> Registration | None:
             segment_counts.add(count)
             at += 8 + count * item_bytes
         (entry_count,) = _U64.unpack_from(raw, at)
-    except (OverflowError, struct.error):
+    except _DAMAGE_ERRORS:
         return None
     if len(segment_counts) > 1:
         return None
@@ -544,7 +546,7 @@ def count_lookup_hits(opcode: int, raw: bytes, keys: int) -> int:
             if size_bytes:
                 hits += 1
             at += _QUERY_ENTRY_BYTES + BLOB_BYTES * min(blobs, 1 << 20)  # a damaged count must not overflow
-    except struct.error:
+    except _DAMAGE_ERRORS:
         return 0
     return hits
 
@@ -563,5 +565,5 @@ def count_granted_keys(opcode: int, raw: bytes, keys: int) -> int:
         if opcode == _ALLOC:
             return int(_I32.unpack_from(raw, len(raw) - 4)[0] == RESULT_OK)
         return struct.unpack_from(f"<{keys}i", raw, len(raw) - 4 * keys).count(RESULT_OK) if keys else 0
-    except struct.error:
+    except _DAMAGE_ERRORS:
         return 0

@@ -198,3 +198,32 @@ def test_damaged_answers_never_raise(opcode: int, body: bytes, keys: int) -> Non
     raw = framing.encode_frame(opcode, 1, body)
     assert 0 <= framing.count_lookup_hits(opcode, raw, keys) <= max(keys, 1)
     assert 0 <= framing.count_granted_keys(Opcode.BATCH_ALLOC, raw, keys) <= keys
+
+
+def run_every_parser(opcode: int, raw: bytes) -> None:
+    keys = framing.key_count(opcode, raw)
+    framing.request_keys(opcode, raw)
+    framing.parse_copy_request(opcode, raw)
+    framing.count_lookup_hits(opcode, raw, keys)
+    framing.count_granted_keys(opcode, raw, keys)
+    framing.announces_ssds(raw)
+    if finished := framing.count_finished_keys(opcode, raw):
+        framing.finished_operations(opcode, raw, finished)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("number", [2**31, 2**61, 2**63, 2**64 - 1])
+def test_no_parser_raises_for_a_huge_number_anywhere_in_a_frame(number: int) -> None:
+    one_key = framing.body_start(0) + struct.pack("<QI", 1, 1) + b"k" + bytes(64)
+    for opcode, body in itertools.product(Opcode, (one_key, bytes(len(one_key)))):
+        for at in range(len(body) - 7):
+            damaged = body[:at] + struct.pack("<Q", number) + body[at + 8 :]
+            run_every_parser(opcode, framing.encode_frame(opcode, 1, damaged))
+
+
+@pytest.mark.parametrize(("ranks", "parsed"), [(0, (7, True)), (2**62, (0, False))])
+def test_an_allocation_with_a_damaged_count_of_ranks_is_no_copy(ranks: int, parsed: tuple[int, bool]) -> None:
+    options = struct.pack("<QIHQI", 4096, 1, 0, ranks, 0x100)
+    body = framing.body_start(0) + struct.pack("<QI", 1, 1) + b"k" + options + struct.pack("<IQ", 0, 7)
+    raw = framing.encode_frame(Opcode.BATCH_ALLOC, 1, body)
+    assert framing.parse_copy_request(Opcode.BATCH_ALLOC, raw) == parsed
