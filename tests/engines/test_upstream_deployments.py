@@ -8,16 +8,19 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from kvtierd_vllm.transfer import DECODE_HDK
 
 from kvtierd.checks import CheckContext
 from kvtierd.cli.import_engines import _find_and_convert_engines
 from kvtierd.command_lines.engine import read_line
+from kvtierd.errors import KvtierError
 from kvtierd.host.view import HostView
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plugins import load_plugins
 from tests.engines import upstream_commands
-from tests.engines.upstream_commands import Command
+from tests.engines.upstream_commands import ADDRESS, Command
 from tests.support.imports import INVENTORIES
+from tests.support.mentions import Mentions
 
 A3_HOST = Inventory.model_validate_json((INVENTORIES / "a3-16dies.json").read_bytes())
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
@@ -29,6 +32,29 @@ PROSE = {
     "context_parallel.md",
     "E2E_TEST_CASE_GUIDE.md",
     "Design_Documents/layerwise_and_sparse_kv_cache_offloading.md",
+    "Design_Documents/disaggregated_prefill.md",
+    "Design_Documents/kvpp.md",
+    "kv_cache_pool_troubleshooting.md",
+    "additional_config.md",
+}
+NEWEST = "0.35.0rc1"  # only its manual is read: it builds its further cases in Python
+# What the text around these scripts of that manual has the reader do: the lines before them, and their arguments.
+PREPARED = {
+    "DeepSeek-V4-Pro.md:40": ("", "8100"),
+    "DeepSeek-V4-Pro.md:56": ("", "8100"),
+    "GLM5.2.md:70": ("", f"0 8100 {ADDRESS} {ADDRESS}"),
+    "GLM5.2.md:71": ("", f"0 8100 16 0 {ADDRESS} 12321 1"),
+    "MiniMax-M3.1-Flash.md:55": ("KV_PORT=30000", ""),
+    "MiniMax-M3.1-Flash.md:57": ("", "0"),
+    "MiniMax-M3.1-Flash.md:58": ("", "0"),
+    "Qwen3.8-Flash-Next.md:77": ("MEMCACHE_CONFIG_DIR=/etc/memcache", ""),
+    "Qwen3.8-Flash-Next.md:78": ("MEMCACHE_CONFIG_DIR=/etc/memcache", ""),
+}
+# Those of its commands that import refuses, and its reason.
+REFUSED = {
+    "DeepSeek-V4-Flash.md:48": "started in a loop",
+    "DeepSeek-V4-Flash.md:49": "started in a loop",
+    "GLM5.2.md:47": "one connector beside the pool's",
 }
 
 
@@ -73,16 +99,19 @@ CHANGED_OPTIONS = {
     "lookup_rpc_port": "kvtierd numbers the engines of a host",
     "mooncake_rpc_port": "the earlier name of that option",
     "kv_port": "a MultiConnector does not read it; its connector keeps its own",
+    "connectors.0.engine_id": "vLLM takes it only from the outermost connector, and hands it on",
+    "connectors.0.kv_load_failure_policy": "vLLM reads it only in the outermost connector",
     "dram_size": "on A3 the pool's memory is in a holder",
 }
 # The notes that these commands get. Each was read beside upstream's source; another one needs that too.
 REVIEWED_NOTES = {
-    "engine.arguments": "knows no register_buffer",
+    "engine.arguments": "knows no (register_buffer|tiered_pooling_mode);",
     "engine.keys-may-clash": "is only a name",
     "engine.kv-port": "",
-    "engine.kv-split": "tensor-parallel-size is 1, but",  # a fragment has only the connector's option
+    "engine.kv-split": "(tensor|data)-parallel-size is 1, but",  # a fragment has only the connector's option
     "engine.l2-unbounded": "",
     "engine.l3-at-run-time": "",
+    "engine.large-blocks": "6,144 tokens",  # with context parallelism
     "engine.metaservice": "",
     "engine.nic-unknown": "",
     "engine.no-save-after-hit": "",
@@ -96,12 +125,19 @@ def list_commands(package, version):
         return list(upstream_commands.read_commands(upstream_commands.sglang_manual()))
     commands = []
     for file in upstream_commands.find_files_with_a_pool(upstream_commands.fetch_source(version)):
+        if version == NEWEST and file.suffix != ".md":
+            continue
         found = list(upstream_commands.read_commands(file))
         if file.name in IN_PYTHON:
             found.append(Command(file.name, IN_PYTHON[file.name]))
         assert bool(found) != any(map(file.match, PROSE)), file
         commands += found
-    return commands
+    return list(map(prepare, commands)) if version == NEWEST else commands
+
+
+def prepare(command):
+    before, arguments = PREPARED.get(command.name, ("", command.arguments))
+    return Command(command.name, f"{before}\n{command.script}", arguments)
 
 
 def write_inventory(path, driver, version):
@@ -109,9 +145,9 @@ def write_inventory(path, driver, version):
     (install,) = A3_HOST.memcache
     answer = driver.profile(version).recorded.model_copy(update={"recorded": False, "place": install.python})
     install = install.model_copy(update={"packages": {driver.package: version}})
-    path.write_text(
-        A3_HOST.model_copy(update={"memcache": (install,), "engines": (answer,)}).model_dump_json()
-    )
+    ascend = A3_HOST.ascend.model_copy(update={"driver_version": DECODE_HDK})
+    host = A3_HOST.model_copy(update={"memcache": (install,), "engines": (answer,), "ascend": ascend})
+    path.write_text(host.model_dump_json())
     return path
 
 
@@ -129,10 +165,11 @@ def find_faults(result, driver, version):
         is_of_the_driver = difference.kind == "option" or not re.match(r"ASCEND_|ATB_|TOOLCHAIN_|HOME", name)
         if difference.old is None and is_of_the_driver and not re.search(rf"`(--)?{name}\b", table):
             yield f"{name} is added, and is not in the plugin's table"
-        if difference.old is not None and difference.kind == "option" and name not in CHANGED_OPTIONS:
+        may_change = any(f".{difference.name}".endswith(f".{option}") for option in CHANGED_OPTIONS)
+        if difference.old is not None and difference.kind == "option" and not may_change:
             yield f"changed: {difference}"
     for note in result.plan.notes:
-        if note.code not in REVIEWED_NOTES or REVIEWED_NOTES[note.code] not in note.message:
+        if note.code not in REVIEWED_NOTES or not re.search(REVIEWED_NOTES[note.code], note.message):
             yield f"{note.code}: {note.message}"
         is_set_or_harmful = unit.hazards or '"load_async":true' in " ".join(unit.argv)
         if is_set_or_harmful and "load_async = true" in note.message:
@@ -153,24 +190,35 @@ async def list_doctors_failures(found, driver, version):
 
 @pytest.mark.parametrize(
     ("package", "version", "count"),
-    [("vllm-ascend", "0.23.0.post1", 16), ("vllm-ascend", "0.30.0rc2", 39), ("sglang", "1.0.1", 1)],
+    [
+        ("vllm-ascend", "0.23.0.post1", 16),
+        ("vllm-ascend", "0.30.0rc2", 39),
+        ("vllm-ascend", NEWEST, 97),
+        ("sglang", "1.0.1", 1),
+    ],
 )
 def test_each_command_imports_and_plans(tmp_path, package, version, count):
     driver = load_plugins().drivers[package]
     inventory = write_inventory(tmp_path / "host.json", driver, version)
     commands = list_commands(package, version)
     script = tmp_path / "start.sh"
+    refused = {}
     faults = []
 
     for command in commands:
         script.write_text(f"{command.script}\n")
         arguments = [command.arguments] if command.arguments else []
-        result = _find_and_convert_engines(
-            [script], arguments, tmp_path / "new.toml", inventory, keep_store=False
-        )
+        try:
+            result = _find_and_convert_engines(
+                [script], arguments, tmp_path / "new.toml", inventory, keep_store=False
+            )
+        except KvtierError as error:
+            refused[command.name] = error.why
+            continue
         faults += [f"{command.name}: {fault}" for fault in find_faults(result, driver, version)]
 
     assert faults == []
+    assert refused == {name: Mentions(why) for name, why in REFUSED.items() if version == NEWEST}
     assert len(commands) == count
 
 

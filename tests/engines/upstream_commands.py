@@ -26,10 +26,20 @@ A3_DIES = 16
 MODEL = "/data/weights/model"
 # They are replaced in this order.
 PLACEHOLDERS = {
-    r"<\w*(?i:ip)>|\b\w+\.xx\.xx\.\w+|(?<=local_ip=\")x+": ADDRESS,
-    r"<(?i:nic_name|network_interface)>|(?<=(?i:nic_name)=\")x+": "eth0",
-    # import cannot know these two from a file. A running engine has their results.
+    # A script demands these of its caller.
+    r"(?m)^: \"\$\{(\w+):\?.*": r'export \1="<\1>"',
+    r"<\w*(?i:ip)>|<\w+_ADDR>|\b\w+\.xx\.xx\.\w+(/\d)*|(?<=_ip=\")x+": ADDRESS,
+    r"<\w*(?i:nic|nic_name|network_interface)>|(?<=(?i:nic_name)=\")x+": "eth0",
+    r"<\w+_KV_PORT>": "30000",
+    r"<\w+_(API|BASE)_PORT>": "8100",
+    r"<\w+_PORT>": "12321",
+    r"<\w+_PORT_RANGE>": "60000-60100",
+    r"<\w+_(RANK|ENGINE_ID)>": "0",
+    # import cannot know these from a file. A running engine has their results.
     r"`hostname -I[^`]*`": ADDRESS,
+    r"\$\(python -c '[^']*'\)": "/opt/python/lib",
+    r"(?s)\$\(\s*printf \\\s*'(\{.*?\})'\s*\\\s*\"\$\w+\"\s*\)": lambda match: fill_draft_config(match[1]),
+    r"\$PWD/\$\(date [^)]*\)": "/var/log",
     r"\$\{LD_LIBRARY_PATH:\+[^}]*\}": "",
     r"/path/to": "/opt",
     r"\$\{?PYTHON_LIB_DIR\}?": "/opt/python/lib",
@@ -97,6 +107,11 @@ def fill_placeholders(script):
     return script
 
 
+def fill_draft_config(template):
+    """Returns what printf makes of a draft's JSON, as it must stand within double quotes."""
+    return template.replace("%s", MODEL).replace("'\"", "").replace("\"'", "").replace('"', r"\"")
+
+
 def complete_command(block):
     """Returns a whole command for a block that may have only its options, or only the connector's JSON."""
     if SERVER.search(block):
@@ -128,12 +143,13 @@ def list_launcher_arguments(script):
         name: int(size) for name, size in re.findall(r'"(\w\w)_size":\s*(\d+)', split[1] if split else "")
     }
     dies = sizes["tp"] * sizes["pp"]
+    last = (
+        f"1 {sizes['pp']}" if "$9" in script else sizes["pp"]
+    )  # such a script has the prefill's context size first
     starts = []
     for rank in range(min(sizes["dp"], max(1, A3_DIES // dies))):
         devices = ",".join(map(str, range(rank * dies, (rank + 1) * dies)))
-        starts.append(
-            f"{devices} {8100 + rank} {sizes['dp']} {rank} {ADDRESS} 12321 {sizes['tp']} {sizes['pp']}"
-        )
+        starts.append(f"{devices} {8100 + rank} {sizes['dp']} {rank} {ADDRESS} 12321 {sizes['tp']} {last}")
     return starts
 
 
