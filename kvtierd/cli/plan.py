@@ -57,7 +57,7 @@ MASTER_CHANGE_TEXTS = {
 }
 # A text for every result of ``kvtierd.plan.engines.pool_wait.action_after_wait``.
 AFTER_WAIT_TEXTS = {
-    "start": "waits {limit} for the pool, then starts",
+    "start": "does not use the pool, but lets it start first, for {limit} at most",
     "join": "waits {limit} for the pool, then serves without it and joins it later",
     "restart": "waits {limit} for the pool, then serves without it and is restarted when it is ready",
     "wait": "cannot start without the pool",

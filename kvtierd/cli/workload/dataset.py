@@ -158,16 +158,15 @@ def sample(
 
 
 def _print_conversion_result(result: ConversionResult, output: Path, repeat: int, unit: str) -> None:
-    print_text(
-        f"{result.selected:,} records chosen, lengths {result.shortest:g} to {result.longest:g} ({unit})"
-    )
-    times = f"each {repeat} times" if repeat > 1 else "each once"
-    if result.conversations is None:
-        print_text(f"{output}: {result.written:,} questions, {times}")
-    else:
-        print_text(
-            f"{output}: {result.conversations:,} conversations of {result.written:,} questions, {times}"
+    lengths = f"lengths {result.shortest:g} to {result.longest:g} ({unit})"
+    times = f"{repeat} times" if repeat > 1 else "once"
+    print_text(f"{result.selected:,} records chosen, {lengths}, each taken {times}")
+    contents = f"{result.written:,} questions"
+    if result.conversations is not None:
+        contents += (
+            f" in {result.conversations:,} conversations of {result.written // result.conversations:,}"
         )
+    print_text(f"{output}: {contents}")
     if result.left_over:
         print_text(f"left over: {result.left_over} questions that do not fill a conversation")
     for line in result.skips.lines():

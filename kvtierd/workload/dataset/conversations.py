@@ -9,6 +9,7 @@ from typing import Any, Final, Literal
 
 from kvtierd.workload.dataset.forms import (
     MESSAGE_LISTS,
+    PROMPT_PARTS,
     Form,
     build_prompt,
     first_text,
@@ -100,7 +101,7 @@ def parse_conversation(
             skips.add("messages without a last answer were taken as several requests", where, hint=hint)
     elif (prompt := build_prompt(record, form)).strip() or ids:
         turns = (Turn("user", prompt, _parse_delay_seconds(record, skips, where), output_tokens),)
-        for field in ("context", "question"):
+        for field in PROMPT_PARTS:
             if field in record and not record[field]:
                 skips.add(f"a prompt was built with an empty {field}", where)
         if answer := first_text(record, "answer"):

@@ -9,6 +9,7 @@ from kvtierd.workload.dataset.times import parse_number
 Form = Literal["qa", "longbench", "sharegpt", "openai", "aiperf", "mooncake", "lengths", "vllm-log"]
 
 MESSAGE_LISTS: Final = ("messages", "conversations", "conversation", "conversation_a", "turns")
+PROMPT_PARTS: Final = ("context", "question")
 FROM_LOG_FIELD: Final = "logged by vLLM"
 """The field that marks a record as read from a log."""
 
@@ -82,6 +83,7 @@ def use_input_as_prompt(record: dict[str, Any]) -> dict[str, Any]:
     """Returns the record with ``input`` as its whole prompt, unless another field holds one.
 
     Text becomes ``prompt`` and messages become ``body``, in a copy without null fields. Numeric text is no prompt.
+    Text keeps a null among ``PROMPT_PARTS``, so that it is counted like an empty one.
 
     ``detect_form`` does not know this field, since it also tells requests from the objects around and inside them.
     """
@@ -92,7 +94,8 @@ def use_input_as_prompt(record: dict[str, Any]) -> dict[str, Any]:
         return record
     match record["input"]:
         case str(text) if parse_number(text) is None:  # a number is a count of tokens
-            return filled | {"prompt": text}
+            missing_parts = {field: None for field in PROMPT_PARTS if field in record}
+            return filled | missing_parts | {"prompt": text}
         case [{"role": _}, *_] as messages:
             return filled | {"body": {"messages": messages}}
     return record

@@ -43,7 +43,7 @@ def test_it_says_what_was_chosen_and_what_was_not(tmp_path, capsys):
     )
     assert code == 0
     assert "records chosen, lengths 1024 to 3000.5 (as the records say)" in out
-    assert "conversations of" in out
+    assert "conversations of 4\n" in out
     assert "left over: 2 questions" in out
     assert "skipped or changed: 4 x too short (first: first.jsonl:" in out
     assert "note: 50 records were asked for" in out

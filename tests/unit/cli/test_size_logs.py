@@ -206,6 +206,8 @@ def test_a_log_without_memory_works_with_the_advised_config(size, tmp_path):
         ([*vllm(), "kv lcm block sizes 256"], "8,192"),
         ([*vllm(), "Add 2 padding layers, may waste at most 5.00% KV cache memory"], "8,192"),
         (vllm(model="/m/GLM-5.2"), "indexers"),
+        (vllm(model="/m/DeepSeek-V3.2-W8A8"), "indexers"),
+        (["Resolved architecture: DeepseekV32ForCausalLM", *vllm()], "indexers"),
         ([line.replace("_TP", "_PP") for line in vllm()], "uneven"),
         (["Mamba Cache is allocated. max_mamba_cache_size: 9,", *sglang()], "recurrent"),
     ],
@@ -214,6 +216,11 @@ def test_a_figure_comes_with_its_condition(size, lines, fact):
     assert size(lines, "--cards", 2)["conditions"] == [Mentions(fact)]
     assert size(lines, "--cards", 2, text=True).count(fact) == 1
     assert size([*lines, *vllm()])["conditions"] == []
+
+
+@pytest.mark.parametrize("name", ["DeepSeek-V3.1", "DeepSeek-V3-2503"])
+def test_a_model_without_indexers_has_no_condition(size, name):
+    assert size(vllm(model=f"/m/{name}"), "--cards", 2)["conditions"] == []
 
 
 def test_prompts_zero_bytes_and_other_encodings_change_nothing(size):

@@ -35,10 +35,10 @@ _LAYERS_BY_KIND: Final = {
 }
 # Not by a model's name: many that are called DeepSeek are distilled into other architectures.
 _LATENT_ARCHITECTURE: Final = re.compile(r"(?:DeepseekV32?|GlmMoeDsa)ForCausalLM")
-_INDEXER_MODEL: Final = re.compile(r"glm[-_]?(?:5|moedsa)", re.IGNORECASE)
+_INDEXER_MODEL: Final = re.compile(r"glm[-_]?(?:5|moedsa)|deepseek[-_]?v3[._]?2(?![0-9])", re.IGNORECASE)
 _INDEXERS: Final = (
-    "layers of this model may share indexers: the figure is what this engine version reserves, and the pool may store"
-    " less; compare with --config"
+    "this model has indexers, which layers may share and an engine may pad: the figure is what this engine version"
+    " reserves, and the pool may store less; compare with --config"
 )
 _OFFLOADED: Final = (
     "the engine offloads part of its KV cache, so the logged memory and tokens may not belong together; compare with"

@@ -69,6 +69,15 @@ def test_the_questions_of_each_form(write, lines, questions):
     assert size(write(*lines)).requests == len(questions)
 
 
+@pytest.mark.parametrize("field", ["context", "question"])
+@pytest.mark.parametrize(("value", "count"), [(None, 1), ("", 1), ("text", 0)])
+def test_a_null_part_of_a_prompt_is_counted_like_an_empty_one(write, field, value, count):
+    skips = Skips()
+    trace, *_ = read_trace(write({"input": "Q", field: value}), block_tokens=16, skips=skips)
+    assert trace.consume_into_curve().requests == 1
+    assert skips.count(f"a prompt was built with an empty {field}") == count
+
+
 def test_input_is_the_whole_prompt_within_a_session_too(write):
     prompts = ["plan the trip", "plan the trip, then book it"]
     path = write(*({"session_id": "agent", "input": prompt, "output": "ok"} for prompt in prompts))
