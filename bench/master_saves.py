@@ -27,8 +27,9 @@ from kvtierd.base.releases import PREVIOUS_RELEASE
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import EndpointError
+from kvtierd.mmc_conf.render import BATCH_LIMIT_KEY
 from kvtierd.node.planning.inputs import emulator_cache_directory
-from kvtierd.plan.memcache.batch_limit import BATCH_LIMIT, BATCH_LIMIT_KEY
+from kvtierd.plan.memcache.batch_limit import BATCH_LIMIT
 from kvtierd.workload.demo import free_ports
 from tests.support import releases
 from tests.support.real_tier import RealTier

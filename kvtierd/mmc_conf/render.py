@@ -32,6 +32,7 @@ from kvtierd.mmc_conf.sizes import format_mmc_size
 from kvtierd.mmc_conf.values import BARE_METRICS_VERSION, LOG_PATH
 from kvtierd.mmc_conf.versions import MmcVersion, resolve_version
 
+BATCH_LIMIT_KEY = "ock.mmc.storage.async_flush.batch_limit"
 LEASE_TTL = "ock.mmc.meta.lease_ttl_ms"
 LOG_LEVEL = "ock.mmc.log_level"
 WORLD_SIZE = "ock.mmc.local_service.world_size"
@@ -76,6 +77,8 @@ def render_meta(
         EVICT_THRESHOLD_LOW: str(conf.evict_threshold_low),
         LEASE_TTL: None if conf.lease_ttl_ms is None else str(conf.lease_ttl_ms),
     }
+    if conf.batch_limit is not None:
+        settings[BATCH_LIMIT_KEY] = str(conf.batch_limit)
     text = _format_conf("meta", release, settings, conf.extra)
     raise_first_error(
         FILE_NAME_BY_KIND["meta"],

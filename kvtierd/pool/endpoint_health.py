@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from kvtierd import __version__
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.wording import join_names, pluralize
-from kvtierd.plan.memcache.batch_limit import BATCH_LIMIT_KEY
+from kvtierd.mmc_conf.render import BATCH_LIMIT_KEY
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.units import ENDPOINT_ID
 from kvtierd.pool.endpoint_status import EndpointStatus

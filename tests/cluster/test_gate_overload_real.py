@@ -12,7 +12,7 @@ import time
 import pytest
 
 from kvtierd.endpoint.gate.list_status import ListStatus
-from kvtierd.plan.memcache.batch_limit import BATCH_LIMIT_KEY
+from kvtierd.mmc_conf.render import BATCH_LIMIT_KEY
 from tests.support import full_pool
 from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.demo_node import endpoint_status

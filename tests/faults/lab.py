@@ -18,8 +18,8 @@ import psutil
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.errors import KvtierError
+from kvtierd.mmc_conf.render import BATCH_LIMIT_KEY
 from kvtierd.node.planning.inputs import emulator_cache_directory
-from kvtierd.plan.memcache.batch_limit import BATCH_LIMIT_KEY
 from kvtierd.quantities import GIB, MIB
 from tests.faults.schedule import DEFAULT_EVICT_HIGH, Setup
 from tests.faults.traffic import EXIT_BUG

@@ -6,10 +6,10 @@ before it answers, and only the reuse gate keeps their memory from the next writ
 
 from __future__ import annotations
 
+from kvtierd.mmc_conf.render import BATCH_LIMIT_KEY
 from kvtierd.plan.memcache.crash_purge import why_no_gate
 from kvtierd.settings import Settings
 
-BATCH_LIMIT_KEY = "ock.mmc.storage.async_flush.batch_limit"
 BATCH_LIMIT = 1024  # MemCache's maximum
 
 

@@ -12,7 +12,7 @@ from kvtierd.mmc_conf.lookup import find_key_spec
 from kvtierd.mmc_conf.model import LocalConf, MetaConf
 from kvtierd.mmc_conf.render import render_local, render_meta
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments, eviction_thresholds
-from kvtierd.plan.memcache.batch_limit import BATCH_LIMIT, BATCH_LIMIT_KEY, raises_batch_limit
+from kvtierd.plan.memcache.batch_limit import BATCH_LIMIT, raises_batch_limit
 from kvtierd.plan.memcache.limits import allows_ranks_without_memory
 from kvtierd.plan.model import FileSpec, MemcacheTls, MetaAddress, PoolPlan, SsdPlan
 from kvtierd.plan.network.addresses import bracket_ipv6, hcom_url, node_address
@@ -68,9 +68,6 @@ class MemcacheConf:
         meta = self.settings.meta
         pool = self.settings.pool
         high, low = eviction_thresholds(pool, self.ssd, self.adjustments)
-        defaults = (
-            {BATCH_LIMIT_KEY: str(BATCH_LIMIT)} if raises_batch_limit(self.settings, self.version) else {}
-        )
         return MetaConf(
             meta_service_url=self.address.server_meta_url,
             config_store_url=self.address.server_config_store_url,
@@ -80,7 +77,8 @@ class MemcacheConf:
             evict_threshold_high=high,
             evict_threshold_low=low,
             lease_ttl_ms=round(meta.lease_ttl * 1000),
-            extra=self._extra_conf_keys("meta", {**defaults, **meta.conf}),
+            batch_limit=BATCH_LIMIT if raises_batch_limit(self.settings, self.version) else None,
+            extra=self._extra_conf_keys("meta", meta.conf),
         )
 
     @property

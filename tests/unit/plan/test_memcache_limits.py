@@ -2,9 +2,9 @@
 
 import pytest
 
+from kvtierd.mmc_conf.render import BATCH_LIMIT_KEY
 from kvtierd.mmc_conf.versions import KNOWN_VERSIONS
 from kvtierd.plan.changes.compare import compare_plans
-from kvtierd.plan.memcache.batch_limit import BATCH_LIMIT_KEY
 from kvtierd.plan.model import Ceilings, HugepagePlan
 from tests.support.plan_lab import GIB, MIB, configured, engine, host, plan
 

@@ -3,9 +3,9 @@
 import pytest
 from pydantic import ValidationError
 
+from kvtierd.mmc_conf.render import BATCH_LIMIT_KEY
 from kvtierd.plan.adjustments import AddedHolder, Adjustments
 from kvtierd.plan.inventory import Disk
-from kvtierd.plan.memcache.batch_limit import BATCH_LIMIT_KEY
 from tests.support.plan_lab import GIB, configured, engine, host, plan
 
 A, B, C = (f"/dev/disk/by-path/pci-0:{letter}" for letter in "abc")
