@@ -56,8 +56,8 @@ class SglangMetaConf(_Json):
 
     @classmethod
     def from_meta(cls, conf: MetaConf) -> SglangMetaConf:
-        """Converts a ``MetaConf``, without its extra conf keys, which have other names here."""
-        return cls(**conf.model_dump(exclude={"extra"}))
+        """Converts a ``MetaConf``, without its extra conf keys and its batch limit, which have other names here."""
+        return cls(**conf.model_dump(exclude={"extra", "batch_limit"}))
 
 
 class SglangStorageConf(_Json):
@@ -84,7 +84,7 @@ class SglangStorageConf(_Json):
 
     @classmethod
     def from_local(cls, conf: LocalConf, *, prefetch_threshold: int | None = None) -> SglangStorageConf:
-        """Converts a ``LocalConf``, without its extra conf keys, which have other names here.
+        """Converts a ``LocalConf``, without its extra conf keys and its batch limit, which have other names here.
 
         A missing ``max_dram_size`` becomes the rank's own size, and an HBM size of 0 is left out.
         """
