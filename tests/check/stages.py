@@ -64,6 +64,8 @@ def build_argv(command: str, pytest_arguments: Sequence[str]) -> list[str]:
 
 # They run alone: a call may take 1 s, of which the endpoint waits 0.9 s, and a busy processor takes more than the rest.
 HOP_TESTS = "tests/e2e/test_hop_real.py"
+# It runs alone too: one process plays all providers, and if that has to wait for the processor, they really are too slow.
+OVERLOAD_TEST = "tests/cluster/test_gate_overload_real.py"
 # One node and three. Each seed aims at every kind of recovery, so one fault that misses leaves no count at zero.
 FAULT_SEEDS = "897 2742"
 NAMESPACES = (AS_ROOT, "ip", "nft")
@@ -72,7 +74,8 @@ GUEST = (AS_ROOT, GUEST_PYTHON, "mmdebstrap", "systemd-nspawn", *RELEASES)
 PACKAGE_TOOLS = ("ip", "runc", "rpm", "rpmlint", "lintian", "debsig-verify", "gpg", "ar")
 
 BY_FILE = "--dist loadfile"  # the tests of a file share nodes and guests
-CLUSTER_TESTS = f"tests/cluster tests/etcd tests/compat/test_releases.py tests/e2e --ignore {HOP_TESTS}"
+_WITHOUT_LONE_TESTS = f"--ignore {HOP_TESTS} --ignore {OVERLOAD_TEST}"
+CLUSTER_TESTS = f"tests/cluster tests/etcd tests/compat/test_releases.py tests/e2e {_WITHOUT_LONE_TESTS}"
 SYSTEMD_TESTS = "tests/systemd --ignore tests/systemd/guest"
 
 STAGES = (
@@ -115,7 +118,7 @@ STAGES = (
         "cluster",
         Level.CHECK,
         38,
-        (f"pytest -n 3 {BY_FILE} tests/gateway {CLUSTER_TESTS}", f"pytest {HOP_TESTS}"),
+        (f"pytest -n 3 {BY_FILE} tests/gateway {CLUSTER_TESTS}", f"pytest {HOP_TESTS} {OVERLOAD_TEST}"),
         ("cluster", "gateway"),
         (*NAMESPACES, *RELEASES),
     ),
@@ -277,7 +280,7 @@ ADMISSION_STAGES = (
         8,
         (
             f"{_ADMIT} -n 3 tests/e2e/test_gate_real.py tests/e2e/test_warm_pool_real.py -k 'not outlive_crashes'",
-            f"{_ADMIT} tests/cluster/test_gate_overload_real.py tests/cluster/test_warm_cluster_real.py",
+            f"{_ADMIT} {OVERLOAD_TEST} tests/cluster/test_warm_cluster_real.py",
         ),
         ("e2e", "cluster"),
         NAMESPACES,
