@@ -1,6 +1,7 @@
 """Secrets go, in every form in which text carries them; what a bundle is read for stays."""
 
 import json
+import re
 import shlex
 import string
 import time
@@ -12,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvtierd.base.secrets.redact import MASK, Redactor, SecretIndex, secrets_in
+from kvtierd.base.secrets.text import OPTION
 
 pytestmark = pytest.mark.slow
 
@@ -157,9 +159,9 @@ MARKS = "!#$%&*,:;<>?@[]^{|}()-"
 
 
 def texts(letters):
-    """No option begins like them: engines take none of these for a value."""
+    """No option begins like them, or like a later word: engines take none of these for a value, and an option ends one."""
     return st.text(letters, min_size=8, max_size=40).filter(
-        lambda text: len(text.strip()) >= 8 and text[0] != "-"
+        lambda text: len(text.strip()) >= 8 and text[0] != "-" and not re.search(f" {OPTION}", text)
     )
 
 
