@@ -53,7 +53,9 @@ IDLE_USE_AFTER = 0.6  # maximum usage of the pool after a holder is removed
 HOST_SHORT_CLEAR_FACTOR = 1.25  # of the reserve
 LEAK_FACTOR = 1.5  # of a unit's memory when it became ready
 UNFILLED_POOL_REASON = "the traffic has yet to fill a larger pool"
-HOST_SHORT = ProblemKind("tier.host-short", "A host of the pool has less memory available than its reserve.")
+# ``ActionHistory.record_success`` knows this name, and keeps growth away from such a host for a while.
+_HOST_SHORT_RULE = "host-short"
+HOST_SHORT = ProblemKind("tier.host-short", "A host has less memory available than its reserve.")
 
 Numbers = dict[str, float | int | str]
 
@@ -306,58 +308,70 @@ def evaluate_host_short(
 ) -> Iterator[Finding]:
     """Yields a finding for each host, proposing to take added memory back if the host is below its reserve.
 
-    Yields only one unknown finding if the pool is not known, as on a follower.
+    Without a pool that answers, a shortage counts only if grown units explain it. A follower judges no host.
     """
-    # ``ActionHistory.record_success`` knows this name, and keeps growth away from such a host for a while.
-    rule = "host-short"
     pool = pool_or_reason(snapshot, policy)
-    if isinstance(pool, str):
-        yield Finding(rule, POOL, FindingState.UNKNOWN, pool)
+    if isinstance(pool, str) and not snapshot.is_master:
+        yield Finding(_HOST_SHORT_RULE, POOL, FindingState.UNKNOWN, pool)
         return
     for host in fresh_hosts(snapshot, policy):
-        available = valid_reading(host.available_bytes)
-        if available is None:
-            yield Finding(
-                rule, POOL, FindingState.UNKNOWN, f"{host.node}: its memory is not known", key=host.node
-            )
-            continue
-        text = (
-            f"{host.node} has {format_size(int(available))} available, {format_size(host.headroom_bytes)}"
-            " must stay available"
-        )
-        if available >= host.headroom_bytes * HOST_SHORT_CLEAR_FACTOR:
-            yield Finding(rule, POOL, FindingState.CLEAR, text, key=host.node)
-        elif available >= host.headroom_bytes:
-            yield Finding(rule, POOL, FindingState.BETWEEN, text, key=host.node)
-        else:
-            relief = _choose_memory_relief(host, pool, snapshot, policy, history)
-            missing_bytes = int(host.headroom_bytes - available)
-            grown_units = _find_units_behind_shortage(host, missing_bytes)
-            advice = ""
-            grown_unit = ""
-            if grown_units:
-                text = f"{text}; {_describe_growth(grown_units)}"
-                advice = _advise_on_growth(grown_units, host.node, missing_bytes)
-                relief = Advise(advice) if isinstance(relief, Advise) else relief
-                grown_unit = grown_units[0].unit
-            finding = _finding_with_proposal(
-                rule,
-                relief,
-                text,
-                key=host.node,
-                severity="error",
-                problem_kind=HOST_SHORT,
-                urgent=True,
-                numbers={"available_bytes": int(available), "headroom_bytes": host.headroom_bytes},
-                expected="the host has its reserve again",
-                verified_by="the pool's memory there is smaller and the host's available memory rises",
-            )
-            yield dataclasses.replace(
-                finding,
-                causing_unit=grown_unit if host.node == snapshot.node else "",
-                further_advice=advice,
-                advice_topic=grown_unit,
-            )
+        yield _judge_host_memory(host, pool, snapshot, policy, history)
+
+
+def _judge_host_memory(
+    host: HostSnapshot,
+    pool: PoolSnapshot | str,
+    snapshot: Snapshot,
+    policy: PolicySettings,
+    history: ActionHistory,
+) -> Finding:
+    """Returns the finding of host-short for one host. ``pool`` may be the reason why none is known."""
+    rule = _HOST_SHORT_RULE
+    available = valid_reading(host.available_bytes)
+    if available is None:
+        text = f"{host.node}: its memory is not known"
+        return Finding(rule, POOL, FindingState.UNKNOWN, text, key=host.node)
+    text = (
+        f"{host.node} has {format_size(int(available))} available, {format_size(host.headroom_bytes)}"
+        " must stay available"
+    )
+    if available >= host.headroom_bytes * HOST_SHORT_CLEAR_FACTOR:
+        return Finding(rule, POOL, FindingState.CLEAR, text, key=host.node)
+    if available >= host.headroom_bytes:
+        return Finding(rule, POOL, FindingState.BETWEEN, text, key=host.node)
+    missing_bytes = int(host.headroom_bytes - available)
+    grown_units = _find_units_behind_shortage(host, missing_bytes)
+    advice = ""
+    grown_unit = ""
+    if grown_units:
+        text = f"{text}; {_describe_growth(grown_units)}"
+        advice = _advise_on_growth(grown_units, host.node, missing_bytes)
+        grown_unit = grown_units[0].unit
+    relief: Action
+    if not isinstance(pool, str):
+        relief = _choose_memory_relief(host, pool, snapshot, policy, history, advice=advice)
+    elif advice:
+        relief = Advise(advice)
+    else:
+        return Finding(rule, POOL, FindingState.UNKNOWN, pool, key=host.node)
+    finding = _finding_with_proposal(
+        rule,
+        relief,
+        text,
+        key=host.node,
+        severity="error",
+        problem_kind=HOST_SHORT,
+        urgent=True,
+        numbers={"available_bytes": int(available), "headroom_bytes": host.headroom_bytes},
+        expected="the host has its reserve again",
+        verified_by="the pool's memory there is smaller and the host's available memory rises",
+    )
+    return dataclasses.replace(
+        finding,
+        causing_unit=grown_unit if host.node == snapshot.node else "",
+        further_advice=advice,
+        advice_topic=grown_unit,
+    )
 
 
 def _find_units_behind_shortage(host: HostSnapshot, missing_bytes: int) -> Sequence[UnitMemory]:
@@ -399,15 +413,25 @@ def _advise_on_growth(grown_units: Sequence[UnitMemory], node: str, missing_byte
 
 
 def _choose_memory_relief(
-    host: HostSnapshot, pool: PoolSnapshot, snapshot: Snapshot, policy: PolicySettings, history: ActionHistory
+    host: HostSnapshot,
+    pool: PoolSnapshot,
+    snapshot: Snapshot,
+    policy: PolicySettings,
+    history: ActionHistory,
+    *,
+    advice: str,
 ) -> Action:
-    """Returns the action that frees the host's memory: move or remove a holder, shrink an engine, or advise."""
+    """Returns the action that frees the host's memory: move or remove a holder, or shrink an engine.
+
+    If there is none, returns ``advice``, or else general advice.
+    """
     victim = choose_holder_to_remove(
         host, pool, host.headroom_bytes * HOST_SHORT_CLEAR_FACTOR - (valid_reading(host.available_bytes) or 0)
     )
     if victim is None:
         return plan_engine_shrink(host, list(fresh_hosts(snapshot, policy))) or Advise(
-            f"{host.node} is short of memory, and the policy has added none there: see what takes it,"
+            advice
+            or f"{host.node} is short of memory, and the policy has added none there: see what takes it,"
             " or make [pool] dram or host_free smaller"
         )
     window = pool.windows.get(policy.window_seconds)

@@ -56,6 +56,26 @@ def test_growth_alone_is_no_problem():
     assert decider.problems() == []
 
 
+def test_a_leak_is_named_on_a_node_without_a_pool():
+    problem = problem_in(snapshot(pool=None, host=short_host(STEADY, LEAKING)))
+    assert (problem.code, problem.unit) == ("tier.host-short", ENGINE)
+    assert problem.hint == "engine-x may leak memory: kvtierctl restart engine-x on a frees it"
+
+
+@pytest.mark.parametrize(
+    "scene",
+    [
+        pytest.param(snapshot(pool=None, host=short_host(STEADY)), id="a small host"),
+        pytest.param(snapshot(pool=None, host=host(units=(LEAKING,))), id="room to grow"),
+        pytest.param(snapshot(pool=None, is_master=False, host=short_host(LEAKING)), id="left to the master"),
+    ],
+)
+def test_without_a_pool_nothing_else_is_a_shortage(scene):
+    decider = Decider(policy(short_hold=0.0))
+    assert decider.step(scene) == ()
+    assert decider.problems() == []
+
+
 def test_a_leak_that_explains_only_a_part_says_so():
     problem = problem_in(snapshot(host=short_host(UnitMemory(ENGINE, 3 * GIB, GIB))))
     assert problem.hint == InOrder("restart engine-x", "4 GiB more are missing")

@@ -130,7 +130,8 @@ POOL_RULES = [
     ],
 )
 def test_nothing_is_done_about_a_pool_that_is_not_known_as_it_is(rule, why, scene):
-    found = findings(rule, snapshot(**scene))
+    short = host(available_bytes=GIB, holders=("kvtier-pool-added-0",))
+    found = findings(rule, snapshot(host=short, peers=(), **scene))
     assert found, why
     assert {f.state for f in found} == {"unknown"}, why
     assert all(f.text for f in found)
