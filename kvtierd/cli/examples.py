@@ -105,7 +105,7 @@ EXAMPLES: dict[str, dict[str, str]] = {
     "certs install": {"On host-b, renew its certificate": "kvtierctl certs install host-b.bundle"},
     "certs show": {"See when this node's certificates expire": "kvtierctl certs show"},
     "verify": {
-        "Prove a hit from the pool; this empties the L1 and L2 of the engine qwen3": "kvtierctl verify qwen3 --yes",
+        "Prove a hit from the pool; without the pool guard, this empties L1 and L2": "kvtierctl verify qwen3 --yes",
         "Only check that it answers": "kvtierctl verify qwen3 --answer-only",
     },
     "l3 detach": {

@@ -35,7 +35,7 @@ Share = Annotated[float, Field(ge=0, le=1)]
 
 
 class PolicySettings(Section):
-    """[policy]: what kvtierd may change by itself, when, and how often. docs/observability.md explains each rule."""
+    """[policy]: what kvtierd may change by itself, when, and how often. docs/design/policy.md explains each rule."""
 
     dry_run: bool = Field(False, description="report actions without executing them")
     off: tuple[RuleName, ...] = Field(
