@@ -146,6 +146,7 @@ def test_a_frozen_unit_is_replaced(unit):
 @pytest.mark.release
 def test_a_meta_service_that_accepts_nobody_is_named_and_replaced():
     with pool_node() as node:
+        node.admit_own_programs()
         blocked = units(node)["meta-main"].pid
         meta = node.read_settings()["meta"]
         # Its only accepting thread waits for this connection's handshake. An engine that starts now cannot join.
