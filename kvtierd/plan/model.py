@@ -667,6 +667,8 @@ class NodePlan(Record):
     series: Series
     emulated: bool = False
     memcache_version: str = ""
+    # Those of the pool's engines with which the reuse gate is not tested.
+    untested_memcache_versions: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
     hugepages: HugepagePlan = HugepagePlan()
     pool: PoolPlan = PoolPlan()
     meta: MetaAddress | None = None
@@ -726,11 +728,17 @@ class NodePlan(Record):
         values = self.model_dump(mode="json")
         # Field by field, since a hidden value may be a word that also occurs in a unit's id or kind.
         mask = Redactor(values.pop("hidden_values", ()))
-        for unit in values["units"]:
+        units = values["units"]
+        files = values["files"]
+        # All units in one call, and all files in another, so that a text which many have is masked once.
+        unit_texts = mask(
+            [{name: unit[name] for name in ("argv", "env", "kv_keys") if name in unit} for unit in units]
+        )
+        for unit, texts in zip(units, unit_texts, strict=True):
             unit.pop("hidden_values", None)
-            unit |= {name: mask(unit[name]) for name in ("argv", "env", "kv_keys") if name in unit}
-        for file in values["files"]:
-            file["content"] = mask(file["content"])
+            unit.update(texts)
+        for file, texts in zip(files, mask([{"content": file["content"]} for file in files]), strict=True):
+            file.update(texts)
         for remark in (*values["notes"], *values["refusals"]):
             remark |= {name: mask(text) for name, text in remark.items() if name != "code"}
         return self.model_validate(Redactor()(values))

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet
 
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments, engine_shares, fit_added_holders
 from kvtierd.plan.changes.digest import with_files_digest
 from kvtierd.plan.engine import EngineDriver
-from kvtierd.plan.engines.context import build_engine_context
+from kvtierd.plan.engines.context import build_engine_context, engine_install
 from kvtierd.plan.engines.environment import with_environment_and_home
 from kvtierd.plan.engines.launch import (
     PlannedEngine,
@@ -25,7 +25,7 @@ from kvtierd.plan.gateways.launch import plan_gateway
 from kvtierd.plan.gateways.models import served_names
 from kvtierd.plan.hidden_values import with_hidden_values
 from kvtierd.plan.inventory import Inventory
-from kvtierd.plan.memcache.crash_purge import why_crash_purges
+from kvtierd.plan.memcache.crash_purge import find_untested_versions, with_crash_note
 from kvtierd.plan.memcache.limits import (
     check_running_world_size,
     fit_settings_to_release,
@@ -193,8 +193,6 @@ def _run_planning_pass(
         memcache = _plan_memcache_conf(node, pool, adjustments, ssd)
         files = memcache.render_files(node.remarks, a3=node.series == "A3")
         units = plan_memcache_units(node, memcache, hugepages=hugepages.pages > 0)
-        if node.version and (why := why_crash_purges(node.settings, node.version)):
-            node.remarks.note("pool.crash-purges", f"a crash of the MetaService empties the pool: {why}")
     else:
         pool = PoolPlan()
         hugepages = HugepagePlan()
@@ -224,6 +222,7 @@ def _run_planning_pass(
         series=node.series,
         emulated=node.emulated,
         memcache_version=node.version,
+        untested_memcache_versions=find_untested_versions(node.settings, _client_versions(node, engines)),
         hugepages=hugepages,
         pool=pool,
         meta=memcache.address if memcache else None,
@@ -242,7 +241,15 @@ def _run_planning_pass(
         fabric_memory_bytes=node.inventory.fabric_memory_bytes if _uses_fabric_memory(node, pool) else None,
     )
     reported = {e.settings.name: e.launch.clients for e in engines if e.launch.clients is not None}
-    return plan, {**ranks, **reported}
+    return with_crash_note(plan, node.settings), {**ranks, **reported}
+
+
+def _client_versions(node: NodeContext, engines: Iterable[PlannedEngine]) -> list[str | None]:
+    """Returns the MemCache version of each engine that is a client of the pool, as far as it is known."""
+    if not node.settings.has_pool:
+        return []
+    installs = (engine_install(node, engine.settings) for engine in engines if engine.launch.clients != 0)
+    return [install.memcache_version for install in installs if install is not None]
 
 
 def _with_failover_plans(plan: NodePlan, plan_for_master: Callable[[str], NodePlan]) -> NodePlan:

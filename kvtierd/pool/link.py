@@ -274,7 +274,7 @@ class PoolLink:
         status = self._last_known_status
         if status is not None and status.gate.off_reason:
             return f"the reuse gate has turned itself off: {status.gate.off_reason}"
-        return why_crash_purges(self._node.settings, plan.memcache_version)
+        return why_crash_purges(self._node.settings, plan)
 
     @property
     def pool_view(self) -> PoolView:

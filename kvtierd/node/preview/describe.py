@@ -110,7 +110,7 @@ def _compare_with_plan_in_force(
         node.plan,
         plan,
         running,
-        crash_purges=why_crash_purges(settings, plan.memcache_version) is not None,
+        crash_purges=why_crash_purges(settings, plan) is not None,
         discards_lists=not is_gated,
         lists_are_outdated=lists_are_outdated,
         follower=node.membership.is_clustered and not node.membership.is_master,

@@ -6,6 +6,7 @@ import pytest
 
 from kvtierd.host.memory import read_fabric_bytes
 from kvtierd.host.view import HostView
+from kvtierd.plan.memcache.crash_purge import why_crash_purges
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.validation.known_failures import OLD_DRIVER, UNEQUAL_VERSIONS, tolerate_known_failures
 from tests.support.mentions import Mentions
@@ -56,6 +57,20 @@ def test_an_old_driver_is_refused_only_for_sdma_with_1_3_0():
 )
 def test_a_newer_or_unknown_driver_is_not_refused(inner):
     assert plan(configured(), machine("a3-16dies", driver={"driver_inner_version": inner})).refusals == ()
+
+
+@pytest.mark.parametrize(
+    ("in_image", "meta", "is_emptied"),
+    [("1.3.1", {}, True), ("1.3.0", {}, False), ("1.3.1", {"version": "1.3.0"}, False)],
+)
+def test_a_crash_empties_the_pool_if_only_an_engine_has_a_memcache_that_nobody_admitted(
+    in_image, meta, is_emptied
+):
+    settings = configured(meta=meta, engine=[engine(**IMAGE)])
+    made = plan(settings, machine(in_images=in_image))
+    assert made.memcache_version == "1.3.0"
+    assert ("the engines' 1.3.1" in notes(made).get("pool.crash-purges", "")) == is_emptied
+    assert (why_crash_purges(settings, stored(made)) is not None) == is_emptied
 
 
 def test_the_move_of_a_1_2_0_image_to_the_packages_metaservice_is_refused():
