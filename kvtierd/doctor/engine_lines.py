@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import functools
 from typing import Final
 
 from kvtierd.base.tasks import suppress_and_log
@@ -20,6 +19,7 @@ from kvtierd.models.cache import read_model_cache
 from kvtierd.plan.environment import find_start_environment
 from kvtierd.plan.inventory import MemcacheInstall
 from kvtierd.plan.model import NodePlan, UnitSpec
+from kvtierd.plan.model_cache import ModelCache
 from kvtierd.settings.engine import EngineSettings
 
 PACKAGES: Final = ("sglang", "vllm", "vllm-ascend")
@@ -32,11 +32,13 @@ async def engine_lines(context: CheckContext) -> tuple[EngineLine, ...]:
 
     A command that is not recognised as an engine's is left out.
     """
-    lines = [
-        await given_line(context),
-        *[await planned_line(context, u) for u in await planned_engines(context)],
-    ]
-    return tuple(filter(None, lines))
+
+    async def read_lines() -> tuple[EngineLine, ...]:
+        given = await given_line(context)
+        planned = [await planned_line(context, unit) for unit in await planned_engines(context)]
+        return tuple(filter(None, (given, *planned)))
+
+    return await context.once("engine-lines", read_lines)
 
 
 async def given_line(context: CheckContext) -> EngineLine | None:
@@ -88,26 +90,32 @@ async def _complete_line(
         return None
 
     async def look_up() -> EngineLine:
-        return await _with_versions(context, await _with_model_kind(context, parsed), configured)
+        line = _with_model_cache(parsed, await _find_model_cache(context, parsed, configured))
+        return await _with_versions(context, line, configured)
 
     return await context.once(("engine-line", parsed.who), look_up)
 
 
-async def _with_model_kind(context: CheckContext, line: EngineLine) -> EngineLine:
-    """Returns the line with ``cache_by_config`` set, if its model is a directory with a readable config.json."""
+async def _find_model_cache(
+    context: CheckContext, line: EngineLine, configured: EngineSettings | None
+) -> ModelCache:
+    """Returns the kind of cache that the model's config.json describes; an unknown one if that cannot be read."""
+    if configured is not None:
+        # Its line may name a link that exists only after the first start.
+        return (await context.inventory()).model_caches.get(configured.model, ModelCache())
     if not line.model.startswith("/"):
-        return line
+        return ModelCache()
     path = f"{line.model}/config.json"
     if not context.view.live:
-        config = context.view.text(path)
-    else:
-        try:
-            # Each reading starts a process, and replicas share their model.
-            read = functools.partial(inspect_path, path, with_text=True, seconds=_PROBE_SECONDS)
-            config = (await context.once(("model-config", path), read)).text
-        except HostError:
-            return line  # the inventory names the path, and the other engines are still checked
-    cache = read_model_cache(config or "")
+        return read_model_cache(context.view.text(path) or "")
+    try:
+        answer = await inspect_path(path, with_text=True, seconds=_PROBE_SECONDS)
+    except HostError:
+        return ModelCache()  # the rest of the line is still checked
+    return read_model_cache(answer.text)
+
+
+def _with_model_cache(line: EngineLine, cache: ModelCache) -> EngineLine:
     if cache.kind == "unknown":
         return line
     return dataclasses.replace(line, hybrid_by_config=cache.is_hybrid, cache_by_config=cache)

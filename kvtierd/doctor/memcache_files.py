@@ -57,15 +57,26 @@ def given_conf_files(context: CheckContext) -> list[ConfFile]:
 def find_process_confs(view: HostView, processes: Iterable[Process]) -> list[tuple[Process, str, ConfFile]]:
     """Returns process, variable and file for each MemCache file that a running process's environment names.
 
-    Relative paths are left out.
+    Relative paths are left out. Processes that name the same file by the same path get the same ``ConfFile``.
     """
     confs = []
+    by_identity: dict[object, ConfFile] = {}
     for process in processes:
         for variable, kind in CONF_VARIABLES.items():
             path = (process.env or {}).get(variable, "")
             if path.startswith("/"):
-                confs.append((process, variable, _conf_of_process(view, process.pid, path, kind)))
+                conf = _conf_of_process(view, process.pid, path, kind)
+                confs.append((process, variable, by_identity.setdefault(_identify_file(conf), conf)))
     return confs
+
+
+def _identify_file(conf: ConfFile) -> object:
+    """Returns a value that is equal for one file, through whichever process's root it is reached."""
+    try:
+        file = conf.path.stat()
+    except OSError:
+        return conf
+    return conf.place, conf.kind, conf.path.is_symlink(), file.st_dev, file.st_ino
 
 
 def _conf_of_process(view: HostView, pid: int, path: str, kind: str) -> ConfFile:

@@ -29,6 +29,7 @@ OUTPUT_LIMIT_BYTES = 1024 * 1024
 # A process in uninterruptible sleep (a broken driver does that) cannot be killed; it is left behind after this.
 _REAP_SECONDS = 1.0
 _MAX_SYMLINKS = 40
+_OWN_ROOT = Path("/")
 _INHERITED_VARIABLES = ("PATH", "LD_LIBRARY_PATH", "LANG", "LC_ALL")
 
 
@@ -221,7 +222,7 @@ class HostView:
     @property
     def live(self) -> bool:
         """Whether this is the running host itself, so that system calls answer for it too."""
-        return self.root == Path("/")
+        return self.root == _OWN_ROOT
 
     @property
     def machine(self) -> str:

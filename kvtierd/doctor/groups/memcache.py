@@ -50,7 +50,6 @@ from kvtierd.doctor.memcache_files import (
 from kvtierd.doctor.own_use import require_known_use
 from kvtierd.doctor.processes import Process, host_processes, user_processes
 from kvtierd.errors import ClusterError, KvtierError
-from kvtierd.memcache.rest import MetaClient
 from kvtierd.mmc_conf.rules import DRAM_SIZE, META_URL, METRICS_URL
 from kvtierd.mmc_conf.sizes import parse_mmc_size
 from kvtierd.mmc_conf.urls import MmcUrl, UrlError, parse_url
@@ -560,6 +559,8 @@ async def check_capacity(context: CheckContext) -> Outcome:
     url = plan.meta.metrics_url if plan is not None and plan.meta is not None else "http://127.0.0.1:8000"
     if urlsplit(url).scheme != "http":
         return unknown("no kvtierd answers, and the MetaService's HTTP service requires a certificate")
+    from kvtierd.memcache.rest import MetaClient  # only here, since aiohttp takes long to import
+
     client = MetaClient(url, timeout_seconds=1.0)
     try:
         health = await client.health()

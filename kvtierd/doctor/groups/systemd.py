@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+from collections.abc import Iterable
 from typing import Final
 
 from kvtierd.base.wording import pluralize
@@ -22,7 +23,7 @@ from kvtierd.checks import (
     worst,
 )
 from kvtierd.command_lines.unit_file import Assignment, Unit, is_on
-from kvtierd.doctor.processes import CONF_VARIABLES, read_processes, user_processes
+from kvtierd.doctor.processes import CONF_VARIABLES, Process, host_processes, user_processes
 from kvtierd.doctor.unit_files import read_unit
 from kvtierd.host.service_runner import COMMANDS_DIRECTORY, ServiceRunner
 from kvtierd.host.view import HostView
@@ -367,12 +368,18 @@ def check_engine_sandbox(context: CheckContext) -> Outcome:
     " the log reports a failed mapping.",
     fix="LimitMEMLOCK=infinity; in a container: --ulimit memlock=-1; for users of shims: memlock unlimited in /etc/security/limits.d",
 )
-def check_memlock(context: CheckContext) -> Outcome:
+async def check_memlock(context: CheckContext) -> Outcome:
     """The limit is infinite in unit files and running engines.
 
     Warns of a finite limit on locked memory. Only notes a limit that the daemon's unit leaves unset, or a process's
     limit in emulation.
     """
+    processes = user_processes(await host_processes(context, required=False))
+    return await context.look("systemd.memlock", lambda: _judge_memlock(context, processes))
+
+
+def _judge_memlock(context: CheckContext, processes: Iterable[Process]) -> Outcome:
+    """Reads the limits of the unit files, and of those processes that name a file of MemCache. Blocking."""
     view = context.view
     outcomes = []
     daemon_unit = read_unit(view, SERVICE)
@@ -385,7 +392,7 @@ def check_memlock(context: CheckContext) -> Outcome:
         outcomes.append(note(f"{daemon_unit.file} sets no LimitMEMLOCK=infinity"))
     process_count = 0
     limited = dict[str, list[str]]()
-    for process in user_processes(read_processes(view)):
+    for process in processes:
         if CONF_VARIABLES.keys() & (process.env or {}).keys():
             process_count += 1
             limit_bytes = _read_memlock_limit(view, process.pid)

@@ -10,8 +10,11 @@ from hypothesis import strategies as st
 from kvtierd.checks import CheckContext
 from kvtierd.command_lines.engine import read_line
 from kvtierd.doctor import engine_lines
-from kvtierd.host.mounted_paths import PathAnswer
 from kvtierd.host.view import HostView
+from kvtierd.models.cache import read_model_cache
+from kvtierd.plan.model import UnitSpec
+from tests.support.model_configs import QWEN_3_5_27B
+from tests.support.plan_lab import configured, engine, host
 
 
 def line(*words):
@@ -126,10 +129,16 @@ def test_no_words_make_it_raise(words):
     assert found.uses_memcache in {True, False}
 
 
-async def test_replicas_share_one_reading_of_their_models_configuration(monkeypatch):
-    inspect_path = AsyncMock(return_value=PathAnswer(0, 0, "{}", ""))
+async def test_a_planned_engine_has_the_model_of_the_inventory_and_not_of_its_link(monkeypatch):
+    inspect_path = AsyncMock()
     monkeypatch.setattr(engine_lines, "inspect_path", inspect_path)
-    context = CheckContext(HostView(), inventory=AsyncMock())
-    for model in ("/a", "/a", "/b", "/a"):
-        await engine_lines._with_model_kind(context, line("vllm", "serve", model))
-    assert [call.args for call in inspect_path.call_args_list] == [("/a/config.json",), ("/b/config.json",)]
+    settings = configured(engine=[engine(model="/weights/m")])
+    cache = read_model_cache(json.dumps(QWEN_3_5_27B))
+    inventory = host("a2-8cards", model_caches={"/weights/m": cache})
+    context = CheckContext(HostView(), inventory=AsyncMock(return_value=inventory), settings=settings)
+    unit = UnitSpec(
+        id="kvtier-engine-x", kind="engine", name=settings.engine[0].name, argv=("vllm", "serve", "/link")
+    )
+    found = await engine_lines.planned_line(context, unit)
+    assert (found.cache_by_config, found.hybrid_by_config) == (cache, True)
+    inspect_path.assert_not_called()

@@ -71,6 +71,17 @@ def test_a_link_is_named_with_its_target_on_that_host(host):
     assert "(pid 77)" in found.found
 
 
+def test_a_file_is_judged_once_for_all_processes_and_a_containers_own_by_itself(host):
+    host.put("/etc/mmc-local.conf", "no setting\n")
+    for pid in (77, 78, 79):
+        host.process(pid, "vllm", MMC_LOCAL_CONFIG_PATH="/etc/mmc-local.conf")
+    host.put("/proc/78/root/etc/.keep")
+    (host.root / "proc/78/root/etc/mmc-local.conf").hardlink_to(host.root / "etc/mmc-local.conf")
+    host.put("/proc/79/root/etc/mmc-local.conf", "no setting\n")
+    found = host.find("memcache.env-confs").found
+    assert ("(pid 77, 78)" in found, "(pid 79)" in found) == (True, True)
+
+
 def test_a_file_that_is_not_memcaches_is_not_quoted(host):
     host.put("/etc/shadow", "root:$6$hush:19000:0:::\n")
     host.process(78, "sh", MMC_LOCAL_CONFIG_PATH="/etc/shadow")
