@@ -15,7 +15,8 @@ class FrozenModel(BaseModel):
     # The results of ``computed_once``. pydantic leaves a slot out of copies and comparisons, unlike ``__dict__``.
     __slots__ = ("_computed",)
 
-    model_config = ConfigDict(frozen=True, extra="forbid")
+    # A verb imports far more models than it uses, and building one takes milliseconds.
+    model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
 
 
 M = TypeVar("M", bound=FrozenModel)

@@ -63,9 +63,10 @@ def socket_inodes(pid: int) -> frozenset[int] | None:
     """Returns the inodes of a process's open sockets; empty if it has ended, ``None`` if access is denied."""
     inodes = set()
     try:
-        for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        # Without pathlib, which would take most of the time: an inventory reads every descriptor of the host.
+        for descriptor in os.listdir(f"/proc/{pid}/fd"):  # noqa: PTH208
             with contextlib.suppress(FileNotFoundError):  # closed meanwhile
-                target = str(descriptor.readlink())
+                target = os.readlink(f"/proc/{pid}/fd/{descriptor}")  # noqa: PTH115
                 if target.startswith("socket:["):
                     inodes.add(int(target.removeprefix("socket:[").removesuffix("]")))
     except (FileNotFoundError, ProcessLookupError):

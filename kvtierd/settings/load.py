@@ -289,29 +289,27 @@ class _MergedFiles:
 
     def __init__(self) -> None:
         self.values: dict[str, Any] = {}
-        self._origin: dict[KeyPath, tuple[str, int | None]] = {}
-        self._files: list[str] = []
+        self._origin: dict[KeyPath, tuple[str, KeyPath]] = {}  # the file, and the key's path within it
+        self._texts: dict[str, str] = {}
+        self._lines: dict[str, dict[KeyPath, int]] = {}  # only of files with a mistake
 
     def add_file(self, name: str, text: str) -> None:
-        """Parses a file's TOML and merges it over the values so far, recording the file and line of each key."""
-        self._files.append(name)
-        self._merge_table((), self.values, tomllib.loads(text + "\n"), name, key_lines(text), ())
+        """Parses a file's TOML and merges it over the values so far, recording where each key is written."""
+        self._texts[name] = text
+        self._merge_table((), self.values, tomllib.loads(text + "\n"), name, ())
 
     def origin(self, path: KeyPath) -> tuple[str, int | None]:
         """Returns the file and line of a key or its nearest written parent; else the first file and ``None``."""
         for end in range(len(path), 0, -1):
             if path[:end] in self._origin:
-                return self._origin[path[:end]]
-        return (self._files[0] if self._files else "", None)
+                file, file_path = self._origin[path[:end]]
+                if file not in self._lines:
+                    self._lines[file] = key_lines(self._texts[file])
+                return file, line_of(self._lines[file], file_path)
+        return next(iter(self._texts), ""), None
 
     def _merge_table(
-        self,
-        into_path: KeyPath,
-        into: dict[str, Any],
-        new: dict[str, Any],
-        file: str,
-        lines: dict[KeyPath, int],
-        file_path: KeyPath,
+        self, into_path: KeyPath, into: dict[str, Any], new: dict[str, Any], file: str, file_path: KeyPath
     ) -> None:
         """Merges ``new`` into ``into`` in place, and records the origin of each key.
 
@@ -320,22 +318,22 @@ class _MergedFiles:
         for key, value in new.items():
             target = (*into_path, key)
             source = (*file_path, key)
-            self._origin[target] = (file, line_of(lines, source))
+            self._origin[target] = (file, source)
             if isinstance(value, dict):
                 if not isinstance(into.get(key), dict):
                     into[key] = {}
-                self._merge_table(target, into[key], value, file, lines, source)
+                self._merge_table(target, into[key], value, file, source)
             elif target == ("engine",) and isinstance(value, list):
-                self._merge_engines(into.setdefault("engine", []), value, file, lines)
+                self._merge_engines(into.setdefault("engine", []), value, file)
             else:
                 into[key] = value
-                # A list is replaced whole; this only records the lines of its tables.
+                # A list is replaced whole; this only records where its tables are.
                 for index, table in enumerate(value) if isinstance(value, list) else ():
                     if isinstance(table, dict):
-                        self._origin[*target, index] = (file, line_of(lines, (*source, index)))
-                        self._merge_table((*target, index), {}, table, file, lines, (*source, index))
+                        self._origin[*target, index] = (file, (*source, index))
+                        self._merge_table((*target, index), {}, table, file, (*source, index))
 
-    def _merge_engines(self, into: Any, new: list[Any], file: str, lines: dict[KeyPath, int]) -> None:
+    def _merge_engines(self, into: Any, new: list[Any], file: str) -> None:
         """Merges each new engine into an earlier file's engine of the same name, or else appends it to ``into``."""
         if not isinstance(into, list):
             return
@@ -345,17 +343,15 @@ class _MergedFiles:
             earlier = [i for i, e in enumerate(into) if isinstance(e, dict) and e.get("name") == name]
             position = None
             if earlier:
-                earlier_file, _ = self._origin.get(("engine", earlier[0]), ("", None))
+                earlier_file, _ = self._origin.get(("engine", earlier[0]), ("", ()))
                 if earlier_file != file:
                     position = earlier[0]
             if position is None:
                 position = len(into)
                 into.append({} if isinstance(engine, dict) else engine)
-            self._origin[("engine", position)] = (file, line_of(lines, ("engine", index)))
+            self._origin[("engine", position)] = (file, ("engine", index))
             if isinstance(engine, dict):
-                self._merge_table(
-                    ("engine", position), into[position], engine, file, lines, ("engine", index)
-                )
+                self._merge_table(("engine", position), into[position], engine, file, ("engine", index))
 
 
 def _read_toml_text(file: Path, content: bytes | None) -> tuple[str | None, list[SettingsProblem]]:
