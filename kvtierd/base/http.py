@@ -211,6 +211,7 @@ def _new_session() -> aiohttp.ClientSession:
     )
 
 
+@functools.lru_cache(maxsize=1024)  # probes and scrapes repeat theirs
 def _parse_url(url: str, scheme: str) -> yarl.URL:
     """Returns the parsed URL. Raises ``HttpError`` unless it is plain ASCII with this scheme and a host."""
     with contextlib.suppress(ValueError):  # a port that is no number, or too large

@@ -9,6 +9,9 @@ import gc
 from kvtierd.base.tasks import sleep_to_tick
 
 TRIM_SECONDS = 30.0
+GC_THRESHOLD_OBJECTS = (
+    20_000  # above what one scrape of all engines has in flight, little of which is garbage
+)
 _M_ARENA_MAX = -8
 
 
@@ -27,6 +30,7 @@ async def keep_heap_trimmed() -> None:
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # only glibc has it
     gc.collect()
     gc.freeze()  # later collections skip what the start has loaded
+    gc.set_threshold(GC_THRESHOLD_OBJECTS)
     while True:
         if trim is not None:
             trim(0)

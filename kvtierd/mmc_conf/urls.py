@@ -8,6 +8,7 @@ forms only.
 from __future__ import annotations
 
 import enum
+import functools
 import ipaddress
 import re
 from typing import NamedTuple
@@ -68,6 +69,7 @@ class MmcUrl(NamedTuple):
         return Reach.PUBLIC if address.is_global else Reach.PRIVATE
 
 
+@functools.lru_cache(maxsize=1024)  # each round of the daemon asks about every peer
 def is_ip_address(text: str) -> bool:
     try:
         ipaddress.ip_address(text)

@@ -9,6 +9,7 @@ from typing import Final
 
 from pydantic import Field
 
+from kvtierd.base.frozen import computed_once
 from kvtierd.plan.engines.identity import path_on_host, short_hash
 from kvtierd.plan.model import FileSpec, KeyPlan, NodePlan, UnitSpec, Worker
 from kvtierd.plan.network.closed_ports import ClosedPort, list_closed_ports, units_behind_filter
@@ -96,6 +97,7 @@ class Revision(Record):
         return self.spec.served_name
 
     @property
+    @computed_once
     def services(self) -> frozenset[str]:
         """Hashes of the role with the model, served name and group; ``POOL_SERVICE`` for the pool's units.
 

@@ -32,10 +32,11 @@ MAX_ANSWERS_AT_ONCE: Final = 8  # each takes some milliseconds
 
 
 class _Exchange(NamedTuple):
-    """A peer's offer, and the value that the peer has too if its secret is the same."""
+    """A peer's offer, the answer to it, and the answer that the peer gives if its secret is the same."""
 
     offer: bytes
-    shared: bytes
+    own_answer: bytes
+    expected_answer: bytes
     at_seconds: float
 
 
@@ -60,24 +61,27 @@ class KeyMatch:
         due = [peer for peer, offer in offers.items() if self._is_due(peer, offer, now_seconds)]
         due = due[:MAX_ANSWERS_AT_ONCE]
         for peer in due:
-            self._exchanges[peer] = _Exchange(offers[peer], self._raise(offers[peer]), now_seconds)
+            self._exchanges[peer] = self._make_exchange(peer, offers[peer], now_seconds)
         return due
 
     def answers(self) -> dict[str, bytes]:
-        """Returns an answer for each peer: a tag of the two offers, and one of the shared value."""
-        return {
-            peer: _tag(self.offer, exchange.offer) + _tag(self._node.encode(), exchange.shared)
-            for peer, exchange in self._exchanges.items()
-        }
+        return {peer: exchange.own_answer for peer, exchange in self._exchanges.items()}
 
     def is_same(self, peer: str, theirs: KeyFacts) -> bool | None:
         """Returns whether the peer has the same secret; ``None`` until each has answered the other's present offer."""
         exchange = self._exchanges.get(peer)
         answer = theirs.answers.get(self._node, b"")
-        if exchange is None or answer[:TAG_BYTES] != _tag(exchange.offer, self.offer):
+        if exchange is None or answer[:TAG_BYTES] != exchange.expected_answer[:TAG_BYTES]:
             return None
+        return answer == exchange.expected_answer
+
+    def _make_exchange(self, peer: str, offer: bytes, now_seconds: float) -> _Exchange:
+        """Returns both answers. Each is a tag of the two offers, and one of the shared value."""
+        shared = self._raise(offer)
         # With the sender's name in the tag, a peer gains nothing by sending this node's own answer back.
-        return answer[TAG_BYTES:] == _tag(peer.encode(), exchange.shared)
+        own_answer = _tag(self.offer, offer) + _tag(self._node.encode(), shared)
+        expected_answer = _tag(offer, self.offer) + _tag(peer.encode(), shared)
+        return _Exchange(offer, own_answer, expected_answer, now_seconds)
 
     def _is_due(self, peer: str, offer: bytes, now_seconds: float) -> bool:
         # The powers of 0, 1 and -1 are known without the exponent.

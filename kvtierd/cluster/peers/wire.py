@@ -5,6 +5,7 @@ An authenticated peer may still be faulty, so numbers and strings are validated 
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any, TypeVar
@@ -596,12 +597,17 @@ def _mark_from_wire(wire: pb.MaintenanceMark) -> MaintenanceMark:
 def _placed_engine_from_wire(wire: pb.PlacedEngine) -> PlacedEngine:
     """Validates and decodes an engine of the sender's settings. Raises ``cluster.malformed``."""
     texts = ("unit", "served_name", "role", "weights_digest")
-    nodes = validate_count("nodes", wire.nodes, MAX_PLACEMENTS)
+    nodes = tuple(validate_count("nodes", wire.nodes, MAX_PLACEMENTS))
     return PlacedEngine(
-        nodes=tuple(validate_text("node", name) for name in nodes),
+        nodes=_validate_node_names(nodes),
         spans_hosts=wire.spans_hosts,
         **{name: validate_text(name, getattr(wire, name)) for name in texts},
     )
+
+
+@functools.lru_cache(maxsize=16)  # most engines of most peers name the same nodes
+def _validate_node_names(names: tuple[str, ...]) -> tuple[str, ...]:
+    return tuple(validate_text("node", name) for name in names)
 
 
 def _key_facts_from_wire(wire: pb.KeyFacts) -> KeyFacts:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import ipaddress
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet
@@ -156,6 +157,7 @@ def local_address(host: str, port: int) -> str:
     return f"{bracket_ipv6(WILDCARDS.get(host, host))}:{port}"
 
 
+@functools.lru_cache(maxsize=1024)  # each heartbeat asks about every port
 def is_loopback(address: str) -> bool:
     """Returns whether this is a loopback IP address; false for any host name, even "localhost"."""
     return is_ip_address(address) and ipaddress.ip_address(address).is_loopback
