@@ -77,7 +77,7 @@ class StatusCollector:
         views = node.supervisor.views()
         observed = self.observer.build_snapshot()
         # An engine's metrics count as fresh for three scrape intervals and a margin of 2 s.
-        tiers = tier_messages(observed, tier, fresh_seconds=3 * node.settings.observe.interval + 2)
+        tiers = tier_messages(observed, tier, fresh_seconds=3 * node.scrape_seconds + 2)
         # Only what is shown changes. The pool may work on without the master's daemon, so nothing waits for it.
         if reason := node.membership.why_view_is_unconfirmed:
             mark_pool_unknown(tiers, reason)

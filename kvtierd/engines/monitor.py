@@ -82,7 +82,7 @@ class EngineMonitor:
 
         The watches send probes, degrade engines, and report fatal lines to the supervisor; they queue no restart.
 
-        New runs are followed at once. Scrapes run in the background, every ``[observe] interval``.
+        New runs are followed at once. Scrapes run in the background, every ``Node.scrape_seconds``.
         """
         node = self._node
         self.hangs.run_round(plan)
@@ -95,7 +95,7 @@ class EngineMonitor:
         watch_output(self.lines, node.supervisor, units, node.plugins.drivers.get)
         if monotonic_seconds() < self._next_scrape_seconds or self._scraping.busy:
             return
-        self._next_scrape_seconds = next_tick(monotonic_seconds(), node.settings.observe.interval)
+        self._next_scrape_seconds = next_tick(monotonic_seconds(), node.scrape_seconds)
         self._start_scrape(units)
 
     async def scrape_now(self, plan: NodePlan) -> None:

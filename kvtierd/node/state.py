@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import enum
+import math
 from collections.abc import Callable
 from pathlib import Path
 
@@ -34,6 +35,7 @@ from kvtierd.units.supervisor import Supervisor
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
+ENGINES_PER_SCRAPE_PERIOD = 32  # bounds the work of a daemon at rest
 PAUSE_FILE = "paused"
 
 
@@ -159,6 +161,13 @@ class Node:
         self.settings_copies = copies
         if self.fallback is not None and copies is not self.fallback.copies:
             self.fallback = None
+
+    @property
+    def scrape_seconds(self) -> float:
+        """The time between two scrapes of an engine: ``[observe] interval``, or more on a node with many engines."""
+        engines = sum(unit.kind == "engine" for unit in self.plan.units) if self.plan is not None else 0
+        periods = max(1, math.ceil(engines / ENGINES_PER_SCRAPE_PERIOD))
+        return periods * self.settings.observe.interval
 
     def engine_settings(self) -> list[EngineSettings]:
         """Returns the settings of all engines. One that awaits its rename is there under both names."""

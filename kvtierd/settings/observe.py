@@ -40,7 +40,11 @@ def _check_listen_address(value: object) -> object:
 class ObserveSettings(Section):
     """[observe]: how often metrics are sampled, and where they are served."""
 
-    interval: Duration = Field(1.0, description="time between two samples of the metrics", examples=["1s"])
+    interval: Duration = Field(
+        1.0,
+        description="time between two samples of the metrics; it is added again for each 32 engines beyond the first 32",
+        examples=["1s"],
+    )
     exporter: Annotated[str, BeforeValidator(_check_listen_address)] = Field(
         "127.0.0.1:9476",
         description="listen address of /metrics and the status page, or off; any address but loopback needs tls",

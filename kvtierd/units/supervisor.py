@@ -112,7 +112,9 @@ class Supervisor:
         self._unchanged_plan: Sequence[UnitSpec] | None = (
             None  # the last pass's plan, until something happens
         )
-        self._prober = Prober(backend, extra_checks or {}, clock, self._wake.set, self._running_units)
+        self._prober = Prober(
+            backend, extra_checks or {}, clock, self._wake.set, self._running_units, lambda: len(self._units)
+        )
         self._problems = UnitProblems(wake=self._wake)
         self._sampler = UnitSampler(
             backend=self._backend,

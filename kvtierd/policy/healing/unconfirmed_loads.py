@@ -160,7 +160,7 @@ class UnconfirmedLoads:
         self, runs: Sequence[EngineRun], ignoring_runs: Mapping[tuple[str, str], EngineRun], now: float
     ) -> None:
         """Rebuilds the problems from the reports that stayed unconfirmed, with a warning event for each new unit."""
-        due_seconds = now - self._node.settings.observe.interval - CONFIRMATION_WAIT_SECONDS
+        due_seconds = now - self._node.scrape_seconds - CONFIRMATION_WAIT_SECONDS
         problems = {
             (
                 load.unit,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping
 
 import structlog
@@ -18,6 +19,7 @@ from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import ExtraCheck
 
 STEADY_PROBE_SECONDS = 2.0  # between two probes of a ready unit, at least
+UNITS_PER_STEADY_PERIOD = 24  # so many are probed in that time; more units lengthen it, which bounds the work
 MAX_CONCURRENT_PROBES = 16
 PORT_CHECK_SECONDS = 30.0  # between two checks of who listens, while all is ready
 PORT_CHECK_UNREADY_SECONDS = 1.0
@@ -35,6 +37,7 @@ class Prober:
         clock: Monotonic seconds.
         wake: Called when a result may change something.
         running_units: Lists the running units, for the port check.
+        count_units: Returns how many units the node has.
     """
 
     def __init__(
@@ -44,12 +47,14 @@ class Prober:
         clock: Callable[[], float],
         wake: Callable[[], None],
         running_units: Callable[[], RunningUnits],
+        count_units: Callable[[], int],
     ) -> None:
         self._backend = backend
         self._extra_checks = dict(extra_checks)
         self._clock = clock
         self._wake = wake
         self._running_units = running_units
+        self._count_units = count_units
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_PROBES)
 
     def start_if_due(self, managed: ManagedUnit) -> None:
@@ -77,7 +82,7 @@ class Prober:
             return None
         if managed.probing is not None and managed.status.state is UnitState.STARTING:
             # The probe in flight wakes nobody if it fails as the last one did.
-            return self._next_probe_time(spec.readiness.interval_seconds, starting=True)
+            return self._next_probe_time(spec, starting=True)
         return managed.next_probe_at if _may_probe(managed) else None
 
     def _has_checks(self, spec: UnitSpec) -> bool:
@@ -132,7 +137,7 @@ class Prober:
         starting = managed.status.state in {UnitState.PLANNED, UnitState.STARTING}
         managed.set_probe(result)
         managed.port_conflict = conflict
-        managed.next_probe_at = self._next_probe_time(readiness.interval_seconds, starting=starting)
+        managed.next_probe_at = self._next_probe_time(spec, starting=starting)
         if changed or (starting and (result.ok or has_new_conflict)):
             self._wake()
 
@@ -147,12 +152,15 @@ class Prober:
         age_seconds = self._clock() - managed.ports_checked_at
         return age_seconds >= (PORT_CHECK_SECONDS if ready else PORT_CHECK_UNREADY_SECONDS)
 
-    def _next_probe_time(self, interval_seconds: float, *, starting: bool) -> float:
+    def _next_probe_time(self, spec: UnitSpec, *, starting: bool) -> float:
         """Returns when to probe next. The times are aligned, so that the loop wakes once for all units."""
         now = self._clock()
+        interval_seconds = spec.readiness.interval_seconds
         if starting:
             return next_tick(now + interval_seconds / 2, interval_seconds)  # not the tick that is just due
-        return next_tick(now, max(interval_seconds, STEADY_PROBE_SECONDS))
+        # Only engines come in numbers, and all of them depend on the other units.
+        periods = math.ceil(self._count_units() / UNITS_PER_STEADY_PERIOD) if spec.kind == "engine" else 1
+        return next_tick(now, max(interval_seconds, periods * STEADY_PROBE_SECONDS))
 
 
 def _may_probe(managed: ManagedUnit) -> bool:

@@ -132,6 +132,12 @@ async def test_only_an_engine_with_a_metrics_address_can_be_unread(node, sources
     assert (len(values["kvtierd_engine_ready"]), values.get("kvtierd_engine_up", [])) == (1, up)
 
 
+@pytest.mark.parametrize(("count", "seconds"), [(0, 1), (32, 1), (33, 2), (64, 2)])
+async def test_many_engines_are_scraped_less_often(node, count, seconds) -> None:
+    change_plan(node, units=tuple(unit_spec(f"{ENGINE}{number}") for number in range(count)))
+    assert node.scrape_seconds == seconds
+
+
 # -- ranks
 
 

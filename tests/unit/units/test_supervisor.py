@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import collections
 import contextlib
 import dataclasses
 import itertools
@@ -827,6 +828,23 @@ async def test_a_ready_unit_is_probed_less_often(make_world: Callable[..., World
     for _ in range(20):
         await world.steps(1, after=0.25)
     assert 2 <= len(probes) - before <= 3
+
+
+@pytest.mark.parametrize(("engines", "probes_each"), [(24, 6), (25, 3), (64, 2)])
+async def test_many_engines_share_a_bounded_number_of_probes(make_world, engines, probes_each):
+    probes = []
+
+    async def check(unit, process):
+        probes.append(unit.id)
+
+    world = make_world(extra_checks={"engine": check})
+    world.plan = [spec(f"e{number}") for number in range(engines)]
+    await world.steps()
+    await world.steps(after=2)
+    probes.clear()
+    for _ in range(12):
+        await world.steps(2, after=1)
+    assert collections.Counter(probes) == {unit.id: probes_each for unit in world.plan}
 
 
 async def test_a_result_of_an_earlier_run_is_not_taken_for_this_one(make_world: Callable[..., World]) -> None:
