@@ -133,7 +133,9 @@ def test_the_trial_passes(version, tmp_path, record_property):
 def test_other_frames_under_a_tested_name_turn_the_gate_off(tmp_path, record_property):
     record_property("memcache", ("1.2.1", "standalone", "calls itself 1.3.0: the gate turns itself off"))
     python = interpreter("1.2.1", tmp_path / "venv")
-    with RealNode({"meta": {"python": python, "version": "1.3.0"}}, ready_seconds=90) as node:
+    # The proof of hits would save blocks, and so cause the problem before the node has been seen well.
+    settings = {"meta": {"python": python, "version": "1.3.0"}, "policy": {"prove_hits": False}}
+    with RealNode(settings, ready_seconds=90) as node:
         check_hit(node)
         assert "cannot read" in endpoint_status(node)["gate"]["off_reason"]
         wait_until(lambda: any("reuse gate" in problem for problem in node.status().problems))
