@@ -71,8 +71,10 @@ class Partners:
 
     def _engines_of_model(self, spec: UnitSpec, roles: set[str]) -> set[tuple[str, str]]:
         """Returns (node, unit) for the other engines with these roles, if this one prefills or decodes their model."""
-        all_nodes = [peer.name for peer in self._node.settings.cluster.nodes] or [self._node.name]
         prefill_and_decode = [engine for engine in self._node.engine_settings() if engine.role != "both"]
+        if not prefill_and_decode:
+            return set()
+        all_nodes = [peer.name for peer in self._node.settings.cluster.nodes] or [self._node.name]
         models = {engine.name: (engine.plugin, engine.model) for engine in prefill_and_decode}
         units: set[tuple[str, str]] = set()
         for engine in prefill_and_decode:

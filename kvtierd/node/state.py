@@ -182,8 +182,8 @@ class Node:
     def spanned_nodes(self, spec: UnitSpec) -> tuple[str, ...]:
         """Returns the nodes of a multi-host engine, the head first; none for any other unit."""
         # The settings know a renamed engine by its new name.
-        successor = self.plan.unit(self.successors.get(spec.id, "")) if self.plan is not None else None
-        spec = successor or spec
+        if spec.id in self.successors and self.plan is not None:
+            spec = self.plan.unit(self.successors[spec.id]) or spec
         return spanned_nodes(spec, self.settings, self.plugins.drivers.get(spec.plugin or ""))
 
     def set_paused(self, reason: str | None) -> None:

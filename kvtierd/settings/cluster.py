@@ -6,6 +6,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
+from kvtierd.base.frozen import computed_once
 from kvtierd.settings.section import AbsolutePath, Duration, Port, Section, UnitName
 
 
@@ -126,6 +127,7 @@ class ClusterSettings(Section):
     etcd: EtcdSettings = Field(EtcdSettings(), description="connection to etcd (mode etcd)")
 
     @property
+    @computed_once
     def nodes(self) -> tuple[PeerSettings, ...]:
         """The peers that are no witnesses, and so may run engines and provide a part of the pool."""
         return tuple(p for p in self.peers if not p.witness)

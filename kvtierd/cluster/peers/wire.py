@@ -5,6 +5,7 @@ An authenticated peer may still be faulty, so numbers and strings are validated 
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import math
 from collections.abc import Mapping, Sequence
@@ -485,6 +486,22 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
     Raises:
         ClusterError: ``cluster.malformed``.
     """
+    # Only these two change from one heartbeat of a node at rest to the next.
+    lasting = pb.NodeFacts()
+    lasting.CopyFrom(wire)
+    lasting.ClearField("uptime_seconds")
+    lasting.ClearField("memory")
+    return dataclasses.replace(
+        _decode_lasting_facts(lasting.SerializeToString(deterministic=True)),
+        uptime_seconds=validate_seconds("uptime", wire.uptime_seconds),
+        memory=_memory_from_wire(wire.memory) if wire.HasField("memory") else None,
+    )
+
+
+@functools.lru_cache(maxsize=128)  # one for each host of the largest pool
+def _decode_lasting_facts(data: bytes) -> NodeFacts:
+    """Validates and decodes serialized facts, but for uptime and memory. Callers must not change the result's tables."""
+    wire = pb.NodeFacts.FromString(data)
     return NodeFacts(
         node=validate_text("node", wire.node),
         version=validate_text("version", wire.version),
@@ -496,11 +513,9 @@ def facts_from_wire(wire: pb.NodeFacts) -> NodeFacts:
         role=validate_text("role", wire.role),
         epoch=validate_epoch("epoch", wire.epoch),
         master=validate_text("master", wire.master),
-        uptime_seconds=validate_seconds("uptime", wire.uptime_seconds),
         endpoint_life=validate_text("endpoint_life", wire.endpoint_life),
         survivors_missing=wire.survivors_missing,
         clean_epoch=validate_epoch("clean_epoch", wire.clean_epoch),
-        memory=_memory_from_wire(wire.memory) if wire.HasField("memory") else None,
         ranks=tuple(
             OwnRank(r.rank, validate_text("unit", r.unit))
             for r in validate_count("ranks", wire.ranks, MAX_RANKS)
@@ -597,17 +612,12 @@ def _mark_from_wire(wire: pb.MaintenanceMark) -> MaintenanceMark:
 def _placed_engine_from_wire(wire: pb.PlacedEngine) -> PlacedEngine:
     """Validates and decodes an engine of the sender's settings. Raises ``cluster.malformed``."""
     texts = ("unit", "served_name", "role", "weights_digest")
-    nodes = tuple(validate_count("nodes", wire.nodes, MAX_PLACEMENTS))
+    nodes = validate_count("nodes", wire.nodes, MAX_PLACEMENTS)
     return PlacedEngine(
-        nodes=_validate_node_names(nodes),
+        nodes=tuple(validate_text("node", name) for name in nodes),
         spans_hosts=wire.spans_hosts,
         **{name: validate_text(name, getattr(wire, name)) for name in texts},
     )
-
-
-@functools.lru_cache(maxsize=16)  # most engines of most peers name the same nodes
-def _validate_node_names(names: tuple[str, ...]) -> tuple[str, ...]:
-    return tuple(validate_text("node", name) for name in names)
 
 
 def _key_facts_from_wire(wire: pb.KeyFacts) -> KeyFacts:

@@ -21,9 +21,9 @@ def describe_for_peers(unit_id: str, record: ProofRecord) -> ProofFacts:
 
 def find_head_node(node: Node, spec: UnitSpec) -> str:
     """Returns the node of a multi-host engine's head if that is another node and this part serves no HTTP, or ""."""
-    nodes = node.spanned_nodes(spec)
     is_headless = spec.talk is not None and spec.talk.base_url is None
-    return nodes[0] if is_headless and nodes and nodes[0] != node.name else ""
+    nodes = node.spanned_nodes(spec) if is_headless else ()
+    return nodes[0] if nodes and nodes[0] != node.name else ""
 
 
 def find_head_proof(node: Node, spec: UnitSpec) -> ProofFacts | None:
