@@ -9,9 +9,8 @@ import gc
 from kvtierd.base.tasks import sleep_to_tick
 
 TRIM_SECONDS = 30.0
-GC_THRESHOLD_OBJECTS = (
-    20_000  # above what one scrape of all engines has in flight, little of which is garbage
-)
+# Above what one scrape of all engines has in flight, little of which is garbage.
+GC_THRESHOLD_OBJECTS = 20_000
 _M_ARENA_MAX = -8
 
 
