@@ -11,6 +11,7 @@ If neither answers, a save loses its keys in that provider's memory. A read from
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Hashable, Iterable, Mapping
 
 from kvtierd.endpoint.gate.outbox import FrameOutbox
@@ -46,6 +47,7 @@ class PendingGrant:
     frame: Frame
     memory: MemoryGrant | None
     key_count: int = 0  # of a save's request
+    asked_at: float = math.inf  # of a save's request
     since: float = 0.0
     owners: list[Provider] = dataclasses.field(default_factory=list)
     awaited_owners: int = 0
@@ -65,6 +67,7 @@ class GrantQueue:
         self._providers = providers
         self._outbox = outbox
         self._counters = counters
+        self._mounts_changed_at = -math.inf
         # For each provider, oldest first: the grants that wait for it, with how many debts it must have paid.
         self._waiting: dict[Provider, list[tuple[PendingGrant, int]]] = {}
 
@@ -141,8 +144,13 @@ class GrantQueue:
         if still_waiting:
             self._waiting[provider] = still_waiting
 
-    def on_provider_lost(self, provider: Provider) -> None:
+    def on_provider_mounted(self, provider: Provider, now: float) -> None:
+        """Records that the MetaService knows this link's memory from now on, and no earlier grant of it."""
+        provider.mounted_at = self._mounts_changed_at = now
+
+    def on_provider_lost(self, provider: Provider, now: float) -> None:
         """Ends all waits for the provider, and releases the grants that wait for nobody else."""
+        self._mounts_changed_at = now
         for grant, _ in self._waiting.pop(provider, ()):
             self._end_wait(grant)
 
@@ -181,7 +189,7 @@ class GrantQueue:
             self._release(grant)
 
     def _release(self, grant: PendingGrant) -> None:
-        """Sends the grant to its writer, without the memory that is refused or whose provider has left.
+        """Sends the grant to its writer, without the memory that is refused or whose provider may have left.
 
         The MetaService is told that the refused writes failed. A copy with any refused memory is rejected as a whole.
         """
@@ -193,7 +201,9 @@ class GrantQueue:
                 grant.refused_ranks.add(provider.rank)
             elif provider.rank not in grant.refused_ranks:
                 provider.ledger.record_release(writer, operation)
-        if not grant.refused_ranks:
+        # An unparsed grant may lie in memory that the MetaService has unmounted since, and will grant again.
+        may_be_forgotten = grant.memory is None and grant.asked_at < self._mounts_changed_at
+        if not grant.refused_ranks and not may_be_forgotten:
             self._outbox.queue_for_client(grant.link, grant.frame.raw)
         elif grant.is_save:
             self._refuse_keys(grant)
@@ -229,8 +239,10 @@ def _must_wait(grant: PendingGrant, provider: Provider, due: int) -> bool:
     """
     if provider.is_paused:
         return True
-    if grant.memory is None and provider.ledger.adding:
-        return True  # as below. The gate may have answered for the provider, which ended the MetaService's own lease
+    # As below, also for a grant that was held before the gate turned off, whose debts are then written off.
+    # The gate may have answered for the provider, which ended the MetaService's own lease.
+    if not provider.is_guarded and provider.ledger.adding:
+        return True
     if provider.ledger.paid_debts >= due:
         return False
     if not provider.is_known_outdated:

@@ -373,7 +373,7 @@ class ReuseGate:
         if first is None:
             return
         provider.first_register = None
-        provider.mounted_at = now
+        self._grants.on_provider_mounted(provider, now)
         has_returned_to_same_server = not self._rebuilding and read_label(first.raw) is not ListStatus.NEW
         if has_returned_to_same_server:
             self.lost_leases.record_loss(now)  # loads from its memory may have been granted until now
@@ -445,7 +445,7 @@ class ReuseGate:
         if provider.has_replayed_keys and not provider.is_registered:
             self.broken_replays += 1
         self.lost_leases.record_loss(now + UNMOUNT_SECONDS)
-        self._grants.on_provider_lost(provider)
+        self._grants.on_provider_lost(provider, now)
 
     # -- grants
 
@@ -458,7 +458,7 @@ class ReuseGate:
         request, asked_at = allocations.get(answer.sequence, (b"", now))
         memory = key_lists.parse_grant(answer.opcode, request, answer.raw) if self.is_guarding else None
         allocations.pop(answer.sequence, None)
-        grant = PendingGrant(link, answer, memory, framing.key_count(answer.opcode, request))
+        grant = PendingGrant(link, answer, memory, framing.key_count(answer.opcode, request), asked_at)
         if memory is None:
             self._hold_unparsed_grant(grant, now)
         else:

@@ -1,7 +1,9 @@
 """No order of steps and faults makes a key point at wrong bytes, and each rule of the gate is needed for that."""
 
 import collections
+import functools
 import inspect
+import operator
 import os
 import textwrap
 
@@ -119,7 +121,12 @@ MUTANTS = {
     "a gate steps aside and forgets its claims": (Provider.stop_guarding, "self.ledger.vacate_all()", "pass"),
     "a gate steps aside under a block on its way to an SSD": (
         grants._must_wait,
-        "grant.memory is None and provider.ledger.adding",
+        "not provider.is_guarded and provider.ledger.adding",
+        "False",
+    ),
+    "an unparsed grant outlives its mount": (
+        GrantQueue._release,
+        "grant.asked_at < self._mounts_changed_at",
         "False",
     ),
     "debts are written off before the list is known as outdated": (
@@ -150,6 +157,7 @@ FAULTS_FOR = {
     "a gate steps aside and leaves the lists gated": ["step_aside"],
     "a gate steps aside and forgets its claims": ["step_aside"],
     "a gate steps aside under a block on its way to an SSD": ["step_aside"],
+    "an unparsed grant outlives its mount": ["step_aside", "cut"],
     "debts are written off before the list is known as outdated": ["step_aside"],
 }
 
@@ -162,15 +170,26 @@ def test_no_key_points_at_wrong_bytes_and_keys_outlive_faults():
         assert not world.gate.in_doubt, f"seed {seed}"
         counts += world.counts
     reached = ("kept", "saves across a break", "loads across a break", "outdated lists", "late saves")
-    reached += ("steps aside with open saves", "steps aside with changes under way")
+    reached += ("steps aside with open saves",)
     assert min(counts[name] for name in reached) > RUNS / 100, counts
+
+
+def test_the_gate_may_step_aside_while_a_provider_applies_changes():
+    """A drawn fault hardly ever meets that short moment."""
+    count = 0
+    for seed in range(RUNS):
+        world = World(seed)
+        assert world.run(lambda _, world=world: bool(world.unapplied)) is None, f"seed {seed}"
+        count += world.counts["steps aside with changes under way"]
+    assert count > RUNS / 100
 
 
 @pytest.mark.search
 @pytest.mark.parametrize("seed", range(RUNS // 25))
 def test_the_gate_may_step_aside_before_any_step_of_a_run(seed):
     for step_number in range(STEPS // 3):
-        assert World(seed).run(step_aside_at=step_number) is None, f"before step {step_number}"
+        is_that_step = functools.partial(operator.eq, step_number)
+        assert World(seed).run(is_that_step) is None, f"before step {step_number}"
 
 
 @pytest.mark.search

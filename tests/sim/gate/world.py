@@ -124,13 +124,16 @@ class World:
         self._new_gate(on=True)
         self.cut()
 
-    def run(self, step_aside_at=None):
-        """Returns the first step after which a key that is relied on has wrong or purged bytes, or ``None``."""
+    def run(self, steps_aside=lambda _number: False):
+        """Returns the first step after which a key that is relied on has wrong or purged bytes, or ``None``.
+
+        Before each step, ``steps_aside`` gets its number and says whether the gate is to step aside now.
+        """
         for number, step in enumerate(self._draw_steps()):
             self.now += 0.001
             try:
                 self._end_overdue_copies()
-                if number == step_aside_at:
+                if steps_aside(number):
                     self.step_aside()
                     self._deliver()
                 getattr(self, step)()
@@ -208,7 +211,7 @@ class World:
             self.recorder.record(list_status.read_label(frame))
             if sequence_of(frame):
                 self.after_saving.append(frame)
-            elif list_status.read_label(frame) is ListStatus.UNGATED:
+            elif not self.gate.is_guarding:
                 self.saved_histories = dict(self.histories)  # sooner than a new key can be listed and evicted
         elif (opcode, side) == (Opcode.REPLICATE, Side.CLIENT):
             self.unapplied.append(frame)

@@ -336,6 +336,29 @@ def test_after_stepping_aside_no_save_overwrites_a_block_on_its_way_to_an_ssd(dr
     assert driver.grants() == [True]
 
 
+def test_a_save_that_was_held_before_stepping_aside_waits_for_the_ssd_too(driver):
+    driver.add(OLD)
+    driver.allocate(1, NEW)
+    driver.gate.step_aside(driver.now)
+    driver.confirm_notice()
+    assert driver.grants() == []
+    driver.confirm()
+    assert driver.grants() == [True]
+
+
+def test_after_stepping_aside_a_grant_from_before_a_providers_return_is_refused(driver):
+    driver.gate.step_aside(driver.now)
+    driver.confirm_notice()
+    driver.receive("writer", Side.CLIENT, frames.allocate(1, key_lists.key_of(NEW)))
+    driver.wait(0.01)
+    driver.replay([])
+
+    driver.receive("writer", Side.SERVER, frames.grant(1, NEW))
+    driver.allocate(2, NEW)
+
+    assert driver.grants() == [False, True]
+
+
 def test_the_gate_answers_outdated_changes_itself():
     driver = GateDriver()
     driver.replay([OLD])
