@@ -90,7 +90,7 @@ def test_wrong_hits_cost_the_pool_until_an_operator_overrules(tmp_path, l3_switc
         kvtierctl(node, "l3", "attach", "ref")
         wait_until(lambda: verdict(node) == "overruled" and not node.status().problems, 90, node.describe)
         node.wait_ready()
-        assert "by an operator's word" in str(node.notes())
+        assert any("by an operator's word" in note for note in node.notes())
         assert "wrong-text" in kvtierctl(node, "verify", "ref", "--yes", code=1)
 
         (tmp_path / "wrong").unlink()
