@@ -284,7 +284,11 @@ def assert_keeps_pool(engine, starts):
 
 @pytest.fixture(scope="class")
 def healthy_lab():
-    pretrained = {"model": hub_model(HUB_MODEL), "args": {"dtype": "bfloat16", "max-model-len": 2048}}
+    pretrained = {
+        "model": hub_model(HUB_MODEL),
+        "args": {"dtype": "bfloat16", "max-model-len": 2048},
+        "env": {"LAB_MULTIPLIES_IN_FLOAT32": "1"},
+    }
     wanted = [
         Wanted("async", "async", settings=WITH_L1),
         Wanted("layer", "layer", settings=WITH_L1),

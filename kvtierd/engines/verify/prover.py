@@ -22,7 +22,10 @@ from kvtierd.errors import KvtierError
 from kvtierd.node.stores.hit_proofs import ProofVerdict
 
 DEADLINE_SECONDS: Final = 120.0
-GUARDED_DEADLINE_SECONDS: Final = 600.0  # it is proved under load too, where each probe waits for a seat
+# A guarded engine is proved under load too, where each probe waits for a seat and shares its steps with long prompts.
+# It gets no pool without a proof, and a new one would be no faster. So a proof goes on while its probes are answered.
+GUARDED_PROBE_SECONDS: Final = 600.0
+GUARDED_DEADLINE_SECONDS: Final = 6 * 3600.0
 HITS_AFTER_AN_OFF_HIT: Final = 4 * HITS_PER_ROUND
 _ANSWER_TOKENS: Final = 4
 _SETTLE_SECONDS: Final = 0.2
@@ -42,6 +45,10 @@ def _deadline_seconds(subject: EngineUnderTest) -> float:
     return GUARDED_DEADLINE_SECONDS if subject.probe_key else DEADLINE_SECONDS
 
 
+def _probe_seconds(subject: EngineUnderTest) -> float | None:
+    return GUARDED_PROBE_SECONDS if subject.probe_key else None
+
+
 def _answer_tokens(subject: EngineUnderTest) -> int:
     return 1 if subject.is_prefill else _ANSWER_TOKENS  # further tokens are a decode engine's work
 
@@ -56,6 +63,7 @@ async def prove_new_blocks(
         seed=secrets.randbits(_SEED_BITS),
         max_tokens=_answer_tokens(subject),
         deadline_seconds=_deadline_seconds(subject),
+        probe_seconds=_probe_seconds(subject),
         settle_seconds=_SETTLE_SECONDS,
         yields_to_clients=True,
         rank_offset=rank_offset,
@@ -127,7 +135,8 @@ async def _judge_saved_prompt(
     That proof may have run on another host.
     """
     seconds = _deadline_seconds(subject)
-    asker = Asker(subject, max_tokens=_answer_tokens(subject), timeout_seconds=seconds)
+    probe_seconds = _probe_seconds(subject) or seconds
+    asker = Asker(subject, max_tokens=_answer_tokens(subject), timeout_seconds=probe_seconds)
     judgement = None
     # The proof with new blocks meets the same errors, and reports them.
     with contextlib.suppress(KvtierError, TimeoutError):

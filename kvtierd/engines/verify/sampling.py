@@ -58,9 +58,8 @@ class Sampler:
         self._asker = asker
         self._rank = rank
         self._control_route = Route.COMPUTE if subject.computes_through_pool else Route.L1
-        self._cuts: set[tuple[PromptSample, int]] = (
-            set()
-        )  # the hits' lengths at which each prompt has been cut
+        # The hits' lengths at which each prompt has been cut.
+        self._cuts: set[tuple[PromptSample, int]] = set()
 
     @property
     def short_chunk_tokens(self) -> int:

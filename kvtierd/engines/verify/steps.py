@@ -78,6 +78,7 @@ class ProofOptions:
     L2 may be dropped. ``restart``: empty them by a restart. ``answer_only``: no tier is verified.
     ``yields_to_clients``: nothing is flushed once a client has come, and a guarded engine's L1 need not keep the prompt.
     ``rank_offset`` chooses the data-parallel rank. ``wanted_hits``: so many from L3 must be right.
+    ``probe_seconds`` limits one request; without it, only the deadline does.
     """
 
     seed: int
@@ -85,6 +86,7 @@ class ProofOptions:
     max_tokens: int = 16
     model: str = ""
     deadline_seconds: float = 180.0
+    probe_seconds: float | None = None
     settle_seconds: float = 5.0
     yes: bool = False
     restart: bool = False
@@ -98,6 +100,11 @@ class ProofOptions:
     @property
     def limit(self) -> WaitLimit:
         return WaitLimit(self.deadline_seconds, self.deadline_follows_starts)
+
+    @property
+    def request_seconds(self) -> float:
+        """By default it is longer than the deadline, whose message says more."""
+        return self.probe_seconds or self.deadline_seconds + 5
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -152,9 +159,7 @@ class _Verification:
         self._subject = subject
         self._options = options
         self._say = say
-        self._asker = Asker(
-            subject, max_tokens=options.max_tokens, timeout_seconds=options.deadline_seconds + 5
-        )
+        self._asker = Asker(subject, max_tokens=options.max_tokens, timeout_seconds=options.request_seconds)
         self._sampler = Sampler(subject, self._asker, None)
         block_length = (subject.spec.pool_support.block_tokens or 0) * CHARACTERS_PER_TOKEN
         self._length = options.length or max(options.first_length, block_length)
@@ -252,7 +257,7 @@ class _Verification:
             return
         self.current_step = "a first short request"
         probes = EngineProbes(lambda _: driver)
-        embedding = await probes.send(spec, "", timeout_seconds=self._options.deadline_seconds + 5)
+        embedding = await probes.send(spec, "", timeout_seconds=self._options.request_seconds)
         if embedding is not None:
             self._answered = embedding.path
             self._remarks.append("it embeds or reranks, and tiers can be verified only with generated text")

@@ -15,7 +15,7 @@ The test creates one of these files in ``$LAB_HOOKS``:
 
 With ``$LAB_FORGET_MISSES``, a layer-wise scheduler does not remember a miss for 30 s. With ``$LAB_LOADS_AFTER_PASS``, the
 guard's mend of balance scheduling has no effect. Each variable of ``RECURRENT_MENDS`` takes out one of its mends for
-recurrent layers.
+recurrent layers. ``$LAB_MULTIPLIES_IN_FLOAT32`` makes bfloat16 fast on any CPU.
 
 The engine creates ``pid-RANK`` for each worker, ``saved-RANK`` after each save, and ``scheduled-ahead`` when vLLM
 schedules a request's next step before it has the token of the previous one. ``scheduler`` has the classes of vLLM's
@@ -192,6 +192,19 @@ def watch_mooncake(module):
     module.TransferEngine = WatchedEngine
 
 
+def multiply_in_float32(module):
+    """An NPU too adds the products in float32, and rounds the sum. A CPU without bfloat16 is far slower otherwise."""
+
+    def prepare(layer, remove_weight):
+        import torch
+
+        weight = layer.weight.float()
+        layer.cpu_linear = lambda x, _, bias: torch.nn.functional.linear(x.float(), weight, bias).to(x.dtype)
+
+    if os.environ.get("LAB_MULTIPLIES_IN_FLOAT32"):
+        module.dispatch_cpu_unquantized_gemm = prepare
+
+
 def add_old_pixtral_names(module):
     """vLLM 0.30's LLaVA imports these for a Pixtral, which no test serves. The environment's transformers lacks them."""
     for name in ("PixtralRotaryEmbedding", "position_ids_in_meshgrid"):
@@ -236,6 +249,7 @@ def view_shared_buffers(module):
 
 
 WATCHERS = {
+    "vllm.model_executor.layers.utils": multiply_in_float32,
     "vllm.v1.worker.utils": view_shared_buffers,
     "vllm_ascend.distributed.kv_transfer.kv_pool.ascend_store.layerwise.cache_planner": share_buffers_of_any_model,
     "vllm_ascend.distributed.kv_transfer.kv_p2p.mooncake.push_worker": push_plain_attention,

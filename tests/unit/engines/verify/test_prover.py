@@ -13,12 +13,15 @@ import pytest
 from kvtierd.engines.client import EngineRefusedError
 from kvtierd.engines.verify import asking, prover
 from kvtierd.engines.verify.engine_under_test import EngineUnderTest
+from kvtierd.errors import UnitError
 from kvtierd.plan.engine import TierTokens
 from kvtierd.plan.model import EngineTalk, KeyPlan, UnitSpec
+from tests.support.virtual_time import run_virtually
 
 pytestmark = pytest.mark.slow
 
 BLOCK = 128
+SLEEP = asyncio.sleep
 QUOTE = 20  # characters
 DRIVER = SimpleNamespace(tokens=lambda body: TierTokens(**json.loads(body)["usage"]), generated=lambda _: "")
 
@@ -42,6 +45,7 @@ class Engine:
         bias: Each load changes its answer so slightly, as one wrong layer does.
         spoils_cut_prompts: It caches a wrong state after a chunk that ends within a block.
         kept_back: The blocks that L1 does not give, as with drafts.
+        answer_seconds: What each completion takes.
     """
 
     rounding: float = 0.0
@@ -57,6 +61,7 @@ class Engine:
     kept_back: int = 0
     pool_unit: int = BLOCK
     limit: int = 10**6
+    answer_seconds: float = 0.0
     seed: int = 0
 
     def __post_init__(self):
@@ -112,7 +117,11 @@ class Engine:
 
 def describe(engine, block_tokens=BLOCK, needs_pool=False):
     class Simulated(EngineUnderTest):
-        async def send_request(self, call, **_):
+        async def send_request(self, call, timeout_seconds, **_):
+            if call.body and engine.answer_seconds:
+                await SLEEP(min(engine.answer_seconds, timeout_seconds))
+                if engine.answer_seconds > timeout_seconds:
+                    raise UnitError(f"no answer within {timeout_seconds:g} s")
             models = {"data": [{"id": "m", "max_model_len": engine.limit}]}
             return json.dumps(engine.complete(call.body) if call.body else models).encode()
 
@@ -123,12 +132,10 @@ def describe(engine, block_tokens=BLOCK, needs_pool=False):
 
 @pytest.fixture(autouse=True)
 def _no_waits_threads_or_chance(monkeypatch):
-    real_sleep = asyncio.sleep
-
     async def call_at_once(_asker, method, argument):
         return method(argument)
 
-    monkeypatch.setattr(asyncio, "sleep", lambda _: real_sleep(0))
+    monkeypatch.setattr(asyncio, "sleep", lambda _: SLEEP(0))
     monkeypatch.setattr(asking.Asker, "_call_driver", call_at_once)
     monkeypatch.setattr(prover.secrets, "randbits", random.Random(1).getrandbits)
 
@@ -219,6 +226,19 @@ async def test_the_pools_unit_of_hits_is_found_by_trying():
 async def test_a_step_that_the_engines_limit_forbids_is_left_out(limit):
     engine = Engine(limit=limit)
     assert ((await prove(engine)).verdict, engine.routes["continue"]) == ("right", 0)
+
+
+def test_a_slow_engine_is_proved_as_long_as_it_answers():
+    engine = Engine(rounding=0.15, noise=0.3, answer_seconds=120)
+    finding = run_virtually(prove(engine))
+    assert finding.verdict == "right"
+    assert engine.routes.total() * engine.answer_seconds > 3600
+
+
+def test_a_probe_without_an_answer_ends_the_proof():
+    finding = run_virtually(prove(Engine(answer_seconds=601)))
+    assert (finding.verdict, finding.is_cut_short) == ("undecided", True)
+    assert finding.detail == "no answer within 600 s"
 
 
 async def test_a_pool_that_gives_no_hit_proves_nothing():
