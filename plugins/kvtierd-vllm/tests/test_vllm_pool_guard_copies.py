@@ -9,7 +9,7 @@ from pool_guard_lab import Clock, deliver_lease, read_report
 
 MIB = 2**20
 BLOCK = [4 * MIB] * 4  # its layers
-FAST, SLOW = 20_000 * MIB, 150 * MIB  # bytes a second
+FAST, SLOW, CRAWLING = 20_000 * MIB, 150 * MIB, 7 * MIB  # bytes a second
 KEY_GONE = -3102
 
 
@@ -93,8 +93,7 @@ def test_a_longer_lease_is_not_for_a_call_that_began_before_it_or_before_a_loss_
     assert count_late(timed, link) == 2
 
 
-@pytest.mark.parametrize("was_fast", [False, True])
-@pytest.mark.parametrize("bytes_per_second", [SLOW, 7 * MIB])
+@pytest.mark.parametrize(("was_fast", "bytes_per_second"), [(False, SLOW), (False, CRAWLING), (True, SLOW)])
 def test_a_long_prompt_on_a_slow_link_is_not_late(timed, was_fast, bytes_per_second):
     if was_fast:
         count_late(timed, Link(), blocks=500)
@@ -104,6 +103,15 @@ def test_a_long_prompt_on_a_slow_link_is_not_late(timed, was_fast, bytes_per_sec
     assert copies.time.now - began > copies.DEFAULT_LEASE_SECONDS  # as one call
 
     assert count_late(timed, link, blocks=500) == 0
+
+
+def test_a_link_that_suddenly_crawls_costs_one_load_and_no_save(timed):
+    count_late(timed, Link(), blocks=500)
+    link = Link(CRAWLING)
+
+    assert [timed.load(link, *prompt(500))[1] for _ in range(2)] == [True, False]
+    timed.save(link, *prompt(500))
+    assert read_report()["late_saves"] == 0
 
 
 def test_a_prompt_whose_rest_is_on_a_slow_disk_is_not_late(timed):
@@ -116,12 +124,16 @@ def test_a_prompt_whose_rest_is_on_a_slow_disk_is_not_late(timed):
     assert timed.load(load, *prompt(500)) == ([0] * 500, False)
 
 
-@pytest.mark.parametrize(("blocks", "calls"), [(4, 1), (64, 2), (512, 9)])
-def test_a_fast_link_takes_one_further_call_for_each_gibibyte(timed, blocks, calls):
+@pytest.mark.parametrize(
+    ("direction", "blocks", "calls"),
+    [("save", 4, 1), ("save", 64, 2), ("save", 512, 9), ("load", 64, 1), ("load", 512, 8)],
+)
+def test_a_fast_link_takes_one_further_call_for_each_gibibyte(timed, direction, blocks, calls):
     link = Link()
-    timed.save(link, *prompt(1))
+    copy = getattr(timed, direction)
+    copy(link, *prompt(1))
     link.calls.clear()
-    timed.save(link, *prompt(blocks))
+    copy(link, *prompt(blocks))
     assert len(link.calls) == calls
 
 

@@ -29,8 +29,8 @@ _TERMS_MAX_AGE_SECONDS: Final = 1.0
 _LONGEST_TIME_OUT_SECONDS: Final = 75.0
 _SHARE_OF_LEASE: Final = 0.25  # that a piece is meant to take, so that the link may become four times slower
 # Speeds at which a piece just fits into the lease, whatever was measured. With 10 s, the pieces have 64 MiB and 1 GiB.
-_FIRST_PIECE_BYTES_PER_SECOND: Final = 64 * 2**20 / 10  # the link may have changed since the last call
-_LATER_PIECE_BYTES_PER_SECOND: Final = 2**30 / 10  # the rest of a prompt may lie on an SSD
+_FIRST_SAVE_BYTES_PER_SECOND: Final = 64 * 2**20 / 10  # the link may have changed since the last call
+_PIECE_BYTES_PER_SECOND: Final = 2**30 / 10  # the rest of a prompt may lie on an SSD
 
 
 class _Terms(NamedTuple):
@@ -70,9 +70,8 @@ class Lease:
         """A file that is missing or damaged leaves the last terms, which nothing then confirms."""
         with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
             path = report.path.with_name(TERMS_NAME)
-            touched_unix_seconds = (
-                path.stat().st_mtime
-            )  # first, so that a later touch confirms no earlier terms
+            # First, so that a later touch confirms no earlier terms.
+            touched_unix_seconds = path.stat().st_mtime
             stored = json.loads(path.read_bytes())
             since = stored["since_unix_seconds"]
             self._terms = _Terms(
@@ -86,8 +85,9 @@ class Lease:
 class _Splitter:
     """Makes a long call as several, each of which gets a lease of its own. It serves one direction."""
 
-    def __init__(self, lease: Lease) -> None:
+    def __init__(self, lease: Lease, first_piece_bytes_per_second: float) -> None:
         self._lease = lease
+        self._first_piece_bytes_per_second = first_piece_bytes_per_second
         self._bytes_per_second = 0.0  # of the last piece; until there is one, a piece has one key
 
     def call(self, copy: Callable[..., Any], keys: Any, *arguments: Any, **named: Any) -> Any:
@@ -117,7 +117,7 @@ class _Splitter:
 
     def _choose_piece(self, bytes_by_key: list[int], start: int, lease_seconds: float) -> slice:
         """Returns the keys of the next call. It has at least one."""
-        ceiling = _LATER_PIECE_BYTES_PER_SECOND if start else _FIRST_PIECE_BYTES_PER_SECOND
+        ceiling = _PIECE_BYTES_PER_SECOND if start else self._first_piece_bytes_per_second
         room_bytes = lease_seconds * min(ceiling, self._bytes_per_second * _SHARE_OF_LEASE)
         room_bytes -= bytes_by_key[start]
         stop = start + 1
@@ -143,8 +143,9 @@ class Copies:
 
     def __init__(self) -> None:
         self.lease = Lease()
-        self._loads = _Splitter(self.lease)
-        self._saves = _Splitter(self.lease)
+        # A request waits for each piece of a load, and a late one only has its prompt computed. A late save purges.
+        self._loads = _Splitter(self.lease, _PIECE_BYTES_PER_SECOND)
+        self._saves = _Splitter(self.lease, _FIRST_SAVE_BYTES_PER_SECOND)
 
     def load(self, load: Callable[..., Any], keys: Any, *arguments: Any, **named: Any) -> tuple[Any, bool]:
         """Returns MemCache's codes, and whether the load was late. What a late load has read must not be used."""
