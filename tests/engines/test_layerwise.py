@@ -17,13 +17,19 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
 
 BLOCKS = 16
+WITH_L1 = {"args": {"enable-prefix-caching": True}, "env": {"VLLM_SERVER_DEV_MODE": "1"}}
 
 
 def test_each_block_is_saved_and_loaded_once_and_verify_passes() -> None:
     without_proof = {"policy": {"prove_hits": False}}  # the pool would count its probes too
-    with ConnectorLab([Wanted("layer", "layer")], without_proof) as lab:
+    with ConnectorLab([Wanted("layer", "layer", settings=WITH_L1)], without_proof) as lab:
         engine, tokens = lab["layer"], prompt("once", BLOCKS)
-        hit_tokens = wait_until(lambda: engine.ask(tokens).pool_tokens, 30, "the prompt comes from the pool")
+
+        def ask_past_l1() -> int:
+            engine.request("POST", "/reset_prefix_cache")
+            return engine.ask(tokens).pool_tokens
+
+        hit_tokens = wait_until(ask_past_l1, 30, "the prompt comes from the pool")
         assert hit_tokens == BLOCKS * BLOCK_TOKENS
 
         def count() -> tuple[int, list[tuple[int, int]]]:
@@ -35,6 +41,7 @@ def test_each_block_is_saved_and_loaded_once_and_verify_passes() -> None:
 
         proof = json.loads(lab.node.kvtierctl("verify", "layer", "--yes", "--json").stdout)
         assert proof["ok"], proof
+        assert [step["name"] for step in proof["steps"]] == ["cold", "warm", "restored", "again"]
 
 
 def test_a_save_that_the_reuse_gate_refuses_costs_no_request() -> None:
