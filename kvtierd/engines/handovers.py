@@ -26,6 +26,25 @@ LATE_EVENT_SECONDS: Final = 60.0  # between two events of one engine
 PROBLEM_SOURCE: Final = "handover"
 
 
+class LateHandovers:
+    """Counts the late handovers of one run of an engine. Those of ``first_count`` were before this daemon. Pure."""
+
+    def __init__(self, first_count: int) -> None:
+        self.count = first_count
+        self._reported = first_count
+        self._next_report_seconds = -math.inf
+
+    def take_unreported(self, count: int, now_seconds: float) -> int:
+        """Takes the run's count, and returns how many are to be reported now."""
+        self.count = max(self.count, count)
+        if self.count == self._reported or now_seconds < self._next_report_seconds:
+            return 0
+        unreported = self.count - self._reported
+        self._reported = self.count
+        self._next_report_seconds = now_seconds + LATE_EVENT_SECONDS
+        return unreported
+
+
 class HandoverDetector:
     """Judges the handovers to one run of a decode engine by its successive scrapes. Pure."""
 
@@ -36,36 +55,18 @@ class HandoverDetector:
         self._failing_scrapes = 0
         self._first_failure_seconds = 0.0
         self._last_failure_seconds = 0.0
-        self._late = 0
-        self._reported_late = 0
-        self._next_report_seconds = -math.inf
 
-    def record_late(self, count: int) -> None:
-        """Takes the run's count of late handovers. Call it before ``record_scrape``, which then leaves them out."""
-        self._late = max(self._late, count)
-        if self._successes is None:  # they were before this daemon
-            self._reported_late = self._late
-
-    def take_late(self, now_seconds: float) -> int:
-        """Returns the late handovers that are to be reported now, and takes them as reported."""
-        if self._late == self._reported_late or now_seconds < self._next_report_seconds:
-            return 0
-        unreported = self._late - self._reported_late
-        self._reported_late = self._late
-        self._next_report_seconds = now_seconds + LATE_EVENT_SECONDS
-        return unreported
-
-    def record_scrape(self, observation: EngineObservation, now_seconds: float) -> None:
+    def record_scrape(self, observation: EngineObservation, now_seconds: float, late: int = 0) -> None:
         """Updates ``state`` from the successful and the failed handovers since the previous scrape.
 
-        The observation must be without kvtierd's probes, which need no handover.
+        The observation must be without kvtierd's probes, which need no handover. ``late`` is the run's count.
         """
         successes = observation.handed_over_tokens
         if successes is None:
             successes = max((observation.ttft_buckets or {}).values(), default=0)
         # An abort is counted before the failure that it causes, so this difference never rises above its earlier value.
         failures = (observation.failed_handovers or 0) - (observation.aborted_requests or 0)
-        failures -= self._late  # likewise; no restart would make them come sooner
+        failures -= late  # likewise; no restart would make them come sooner
         if self._successes is None:
             self._reset("unknown", failures)
         elif successes > self._successes:
@@ -95,15 +96,17 @@ class HandoverDetector:
 
 
 class HandoverWatch:
-    """Keeps a detector for each decode engine, and degrades the engine while its handovers fail."""
+    """Degrades a decode engine while its handovers fail, and reports late ones at the engine that takes the leases."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self._detectors: dict[tuple[str, str | None], HandoverDetector] = {}  # by unit and instance
+        self._late: dict[tuple[str, str | None], LateHandovers] = {}  # likewise
 
     def run_round(self) -> None:
         """Drops the detectors of runs that have ended, and clears their units' handover problem."""
         supervisor = self._node.supervisor
+        self._late = {run: late for run, late in self._late.items() if supervisor.instance(run[0]) == run[1]}
         for unit_id, instance in list(self._detectors):
             if supervisor.instance(unit_id) != instance:
                 del self._detectors[unit_id, instance]
@@ -115,19 +118,12 @@ class HandoverWatch:
         An error event is added when the handovers begin to fail, and a warning for late ones.
         """
         node = self._node
-        spec = self._find_decode_spec(unit_id)
-        if spec is None:
+        late = self._report_late(unit_id, sample)
+        if not self.is_decode_engine(unit_id):
             return
         detector = self._detectors.setdefault((unit_id, sample.instance), HandoverDetector())
         was_failing = detector.state == "failing"
-        detector.record_late(count_late_handovers(node.state_dir, spec))
-        detector.record_scrape(sample.observation, sample.at_seconds)
-        if late := detector.take_late(sample.at_seconds):
-            message = (
-                f"{pluralize(late, 'request')} came after prefill had freed the prompt's KV;"
-                " look for a proxy or an API server that delays or repeats requests"
-            )
-            node.events.add("warning", "engine.handover-late", message, unit=unit_id)
+        detector.record_scrape(sample.observation, sample.at_seconds, late)
         is_failing = detector.state == "failing"
         if is_failing == was_failing:
             return
@@ -140,6 +136,22 @@ class HandoverWatch:
         )
         if is_failing:
             node.events.add("error", "engine.handover-failing", problem, unit=unit_id)
+
+    def _report_late(self, unit_id: str, sample: TimedObservation) -> int:
+        """Adds an event for new late handovers, and returns how many this run has had."""
+        node = self._node
+        spec = self._find_spec(unit_id, "prefill", "decode")
+        if spec is None:
+            return 0
+        count = count_late_handovers(node.state_dir, spec)
+        late = self._late.setdefault((unit_id, sample.instance), LateHandovers(count))
+        if unreported := late.take_unreported(count, sample.at_seconds):
+            message = (
+                f"{pluralize(unreported, 'request')} came after the other engine had freed the handover's blocks;"
+                " look for a proxy or an API server that delays or repeats requests"
+            )
+            node.events.add("warning", "engine.handover-late", message, unit=unit_id)
+        return late.count
 
     def state_of(self, unit_id: str) -> HandoverState:
         detector = self._detectors.get((unit_id, self._node.supervisor.instance(unit_id)))
@@ -157,17 +169,17 @@ class HandoverWatch:
         The scheduler reports both kinds, but the ranks report the pool's too. An engine that recomputes or ignores the
         failure has no other sign of it, so its reports go on counting as failed loads.
         """
-        spec = self._find_decode_spec(unit_id)
+        spec = self._find_spec(unit_id, "decode")
         fails_request = spec is not None and spec.on_failed_load == "fails-request"
         return fails_request and report.failed_load_source == "scheduler"
 
     def is_decode_engine(self, unit_id: str) -> bool:
-        return self._find_decode_spec(unit_id) is not None
+        return self._find_spec(unit_id, "decode") is not None
 
-    def _find_decode_spec(self, unit_id: str) -> UnitSpec | None:
-        """Returns the spec with which a decode engine runs; ``None`` for any other unit."""
+    def _find_spec(self, unit_id: str, *roles: str) -> UnitSpec | None:
+        """Returns the spec with which an engine of one of these roles runs; ``None`` for any other unit."""
         planned = self._node.plan.unit(unit_id) if self._node.plan else None
         if planned is None:
             return None
         running = self._node.supervisor.running_spec(planned)
-        return running if running.setup is not None and running.setup.role == "decode" else None
+        return running if running.setup is not None and running.setup.role in roles else None

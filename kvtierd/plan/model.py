@@ -292,7 +292,7 @@ class EnginePatch(Record):
     Attributes:
         name: For messages, after "kvtierd's".
         marker_name: A file in ``work_dir`` that the patch creates once it is in force. kvtierd removes the file before
-            each start, and ``status`` has a note if a started engine lacks it. A decode engine's patch may write
+            each start, and ``status`` has a note if a started engine lacks it. A patch for handovers may write
             ``{"late_handovers": N}`` into it: kvtierd reports those requests, and restarts nothing for them.
         harm: What happens without the patch.
         revision: Rises when earlier copies of a guard turn out to let wrong answers pass.

@@ -1,4 +1,4 @@
-"""Steps upstream's schedulers of prefill and decode, with the handover guard, through the cases of ``CASES``.
+"""Steps upstream's schedulers of prefill and decode, with the handover guard, through ``CASES`` and ``PUSH_CASES``.
 
 Usage, in the engine's Python: ``stepped_handover.py MODEL``. It prints the cases that have passed. No worker runs, and
 ``PullConnector`` stands for Mooncake's, which the oldest versions here lack. The guard's sockets are real.
@@ -19,7 +19,7 @@ from stepped_scheduler import (
 
 # isort: split
 from idle_connector import IdleConnector
-from kvtierd_handover_guard import holder, leases, report, wire
+from kvtierd_handover_guard import holder, leases, push, report, wire
 from kvtierd_handover_guard.ticket import TICKET_FIELD
 from vllm import SamplingParams
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
@@ -243,6 +243,59 @@ CASES = (
 )
 
 
+class Reservation:
+    """Prefill has a request for blocks that decode has reserved, as with the push connector. It has taken the lease."""
+
+    def __init__(self, config):
+        self.prefill = Engine(config)
+        push.PushPrefillGuard(self.prefill.scheduler)
+        self.table = leases.LeaseTable(max_holders=1)
+        self.name = self.table.add("blocks")
+        self.params = {push.RESERVATION_FIELD: [self.name, wire.LeaseServer(self.table, "127.0.0.1").port]}
+        self.request = self.prefill.add(self.params)
+        with self.without_seats():
+            self.prefill.step_until(lambda: self.table._handovers[self.name].is_leased(time.monotonic()))
+            time.sleep(0.1)  # the answer is under way
+            self.prefill.step()
+
+    def without_seats(self):
+        return mock.patch.object(self.prefill.scheduler, "max_num_running_reqs", 0)
+
+    def finish_after_long_step(self):
+        """The step is longer than a lease may go without a renewal."""
+        time.sleep(holder.RENEWAL_SECONDS)
+        with mock.patch.object(push, "_MAX_UNRENEWED_SECONDS", holder.RENEWAL_SECONDS / 2):
+            return self.prefill.finish(self.request), self.prefill.computed_tokens
+
+
+def prefill_has_made_a_long_step(reservation):
+    assert reservation.finish_after_long_step() == ("length", len(PROMPT))
+
+
+def decode_has_freed_the_blocks_during_a_long_step(reservation):
+    reservation.table.forget(reservation.name)
+    assert reservation.finish_after_long_step() == ("error", 0)
+
+
+def decode_gives_no_answer(reservation):
+    with reservation.table._lock:
+        assert reservation.finish_after_long_step() == ("error", 0)
+
+
+def request_is_repeated_while_the_first_waits(reservation):
+    with reservation.without_seats():
+        assert reservation.prefill.finish(reservation.prefill.add(reservation.params)) == "error"
+    assert reservation.prefill.finish(reservation.request) == "length"
+
+
+PUSH_CASES = (
+    prefill_has_made_a_long_step,
+    decode_has_freed_the_blocks_during_a_long_step,
+    decode_gives_no_answer,
+    request_is_repeated_while_the_first_waits,
+)
+
+
 def main():
     if importlib.metadata.version("vllm-ascend").startswith(
         "0.23."
@@ -261,6 +314,11 @@ def main():
                 pair.decode.step_until(pair.decode.is_empty)
                 pair.prefill.step_until(pair.prefill.is_empty)
                 print("passed:", case.__name__, policy, options)
+    for case in PUSH_CASES:
+        reservation = Reservation(prefill)
+        case(reservation)
+        reservation.prefill.step_until(reservation.prefill.is_empty)
+        print("passed:", case.__name__)
 
 
 if __name__ == "__main__":

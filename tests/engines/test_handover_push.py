@@ -33,6 +33,7 @@ from tests.support.waiting import wait_until
 PUSH = {"kv_connector": "MooncakeConnectorV2", "kv_connector_extra_config": {"use_layerwise": True}}
 PREFILL = {"args": {"max-num-seqs": 1}}
 DECODE = {"env": {"VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT": "6"}}
+WITH_FLUSH = {"env": {"VLLM_SERVER_DEV_MODE": "1"}}
 RESERVED_BLOCKS = 16
 # Of the model's four layers, three share one buffer. From 0.34 on, only a prefill engine may do that.
 SHARED_BUFFERS = {
@@ -48,9 +49,7 @@ guarded_or_not = pytest.mark.parametrize("is_guarded", [True, False], ids=["guar
 
 @contextlib.contextmanager
 def running(of_prefill, of_decode, kind=""):
-    version = merge(
-        engine_settings_of(VLLM_ASCEND_0_35), {"env": {"VLLM_SERVER_DEV_MODE": "1"}}
-    )  # to empty L1
+    version = merge(engine_settings_of(VLLM_ASCEND_0_35), WITH_FLUSH)
     by_role = {"prefill": merge(version, of_prefill), "decode": merge(version, of_decode)}
     with VllmHandoverLab(transfer=PUSH, by_role=by_role, kind=kind) as started:
         for engine in started.engines.values():
@@ -105,6 +104,10 @@ def prefill(lab, transfer):
 
 def wait_until_empty(engine):
     wait_until(lambda: not scrape(engine).l1_used_ratio, 60, "it frees all blocks")
+
+
+def list_late_events(lab):
+    return [event for event in lab["prefill"].node.client.events() if event.kind == "engine.handover-late"]
 
 
 def count_timeouts(lab):
@@ -167,6 +170,9 @@ def test_a_request_that_comes_late_to_prefill_writes_nothing(lab, reference, is_
     assert transfer.verdict.result() == "failed"
     assert prefill(lab, transfer) != is_guarded
     assert ("wrong" in judge_hits(lab, reference, others)) != is_guarded
+    if is_guarded:
+        (event,) = wait_until(lambda: list_late_events(lab), 60, "the operator is told", POLL_SECONDS)
+        assert event.unit == lab["prefill"].unit.id
 
 
 def test_a_repeated_request_writes_nothing(lab, reference):

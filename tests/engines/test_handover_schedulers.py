@@ -36,3 +36,4 @@ def test_no_copy_is_used_unless_prefill_has_held_its_blocks_and_no_block_leaks(r
 
     assert done.returncode == 0, done.stdout[-1000:] + done.stderr[-3000:]
     assert "passed: copy_outlasts_the_timeout" in done.stdout
+    assert "passed: prefill_has_made_a_long_step" in done.stdout

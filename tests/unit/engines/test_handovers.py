@@ -2,7 +2,7 @@ import math
 
 import pytest
 
-from kvtierd.engines.handovers import FORGET_SECONDS, HandoverDetector
+from kvtierd.engines.handovers import FORGET_SECONDS, HandoverDetector, LateHandovers
 from kvtierd.plan.engine import EngineObservation
 
 
@@ -61,10 +61,11 @@ def test_an_engine_that_gets_no_requests_is_given_another_chance():
 
 def test_late_handovers_are_reported_once_a_minute_and_are_no_lasting_fault():
     detector = HandoverDetector()
+    late = LateHandovers(5)  # these were before this daemon
     reported = []
     for scrape in range(9):
-        count = 5 + scrape  # five were before this daemon
-        detector.record_late(count)
-        detector.record_scrape(EngineObservation(failed_handovers=count, handed_over_tokens=0), scrape * 10)
-        reported.append(detector.take_late(scrape * 10))
+        count = 5 + scrape
+        reported.append(late.take_unreported(count, scrape * 10))
+        observation = EngineObservation(failed_handovers=count, handed_over_tokens=0)
+        detector.record_scrape(observation, scrape * 10, late.count)
     assert (detector.state, reported) == ("unknown", [0, 1, 0, 0, 0, 0, 0, 6, 0])

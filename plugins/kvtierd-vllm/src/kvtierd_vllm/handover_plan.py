@@ -18,7 +18,7 @@ PLUGIN: Final = GeneralPlugin(PLUGIN_NAME, "kvtierd_vllm.handover_guard")
 
 
 def with_handover_guard(context: EngineContext, launch: EngineLaunch) -> EngineLaunch:
-    """Returns the launch with the guard if it hands over; with a note if the settings keep the guard out."""
+    """Returns the launch with the guard for a prefill or decode engine; with a note if the settings keep the guard out."""
     if context.role == "both":
         return launch
     if not context.allows_patches:

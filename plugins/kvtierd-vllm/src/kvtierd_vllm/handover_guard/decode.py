@@ -87,14 +87,11 @@ class DecodeGuard:
 
     def _update(self, update: Any, *arguments: Any, **named: Any) -> Any:
         outputs_by_client = update(*arguments, **named)
-        failures = self._leases.failures
         while self._failed_copies:
             if request := self._scheduler.requests.get(self._failed_copies.pop()):
-                failures[request] = "its copy has failed"
-        for request in list(failures):
-            if request.is_finished():
-                del failures[request]
-            elif not self._is_being_written(request):
+                self._leases.failures[request] = "its copy has failed"
+        for request in self._leases.list_failed():
+            if not self._is_being_written(request):
                 self._give_up(request)
         self._leases.tell_clients(outputs_by_client)
         return outputs_by_client

@@ -19,10 +19,9 @@ from .wire import LeaseClient, Peer
 RENEWAL_SECONDS: Final = 5.0  # which also finds an engine that has ended
 # An answer takes about a millisecond. Without this wait, each would cost its request a step.
 _BRIEF_WAIT_SECONDS: Final = 0.003
-ASK_AGAIN: Final = (
-    None,
-    False,
-)  # as the answer to a lookup: vLLM passes over the request until the next step
+_OVERDUE_WAIT_SECONDS: Final = 1.0
+# As the answer to a lookup: vLLM passes over the request until the next step.
+ASK_AGAIN: Final = (None, False)
 LATE: Final = "it is late: the other engine has freed its blocks"
 
 
@@ -56,10 +55,12 @@ class _Question:
 
 
 class LeaseHolder:
-    """Raises ``AttributeError`` if vLLM lacks a name that it needs.
+    """Takes, renews and ends the leases of one scheduler's requests, and says which of those must fail.
+
+    Raises ``AttributeError`` if vLLM lacks a name that it needs.
 
     Attributes:
-        failures: The cause, by request. Its user ends these requests, and takes them out.
+        failures: The cause, by request. Its user ends those of ``list_failed``.
     """
 
     def __init__(self, scheduler: Any, needs_blocks: Callable[[Any], bool]) -> None:
@@ -94,11 +95,21 @@ class LeaseHolder:
         handover = self._handovers.get(request_id)
         return handover is None or handover.stage is stage
 
-    def list_unrenewed(self, seconds: float) -> list[Any]:
-        """Returns the requests whose leases have not been renewed for so long."""
+    def fail_unrenewed(self, seconds: float) -> None:
+        """Lets the requests fail whose leases have not been renewed for so long. Call it after ``exchange``."""
+        if not self._list_unrenewed(seconds):
+            return
+        # After a long step of this engine, the renewal has only just been asked for.
+        concurrent.futures.wait(self._questions, _OVERDUE_WAIT_SECONDS)
+        self._read_answers()
+        for handover in self._list_unrenewed(seconds):
+            self.failures[handover.request] = f"its lease has not been renewed for {seconds:.0f} s"
+
+    def _list_unrenewed(self, seconds: float) -> list[_Handover]:
+        """An ended request cannot fail any more, and must not hold up each step."""
         since = time.monotonic() - seconds
         leased = (each for each in self._handovers.values() if each.stage is Stage.LEASED)
-        return [each.request for each in leased if each.renewed_seconds < since]
+        return [each for each in leased if each.renewed_seconds < since and not each.request.is_finished()]
 
     def exchange(self, ended_copies: Container[str] = ()) -> None:
         """Sends the questions that are due, and reads the answers that have come. An ended copy gets confirmed."""
@@ -173,6 +184,11 @@ class LeaseHolder:
         self.failures[handover.request] = LATE if error is None else unreachable
 
     # -- failures
+
+    def list_failed(self) -> list[Any]:
+        """Returns the requests that are to fail, and forgets those that have ended by themselves."""
+        self.failures = {each: cause for each, cause in self.failures.items() if not each.is_finished()}
+        return list(self.failures)
 
     def report_failure(self, request: Any) -> None:
         """Takes the request out of ``failures``, and tells the operator."""

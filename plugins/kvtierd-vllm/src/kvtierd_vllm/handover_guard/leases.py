@@ -25,9 +25,8 @@ class Lease(NamedTuple):
 @dataclasses.dataclass
 class _Handover(Generic[Blocks]):
     blocks: Blocks
-    lease_ends_seconds: dict[str, float] = dataclasses.field(
-        default_factory=dict
-    )  # by holder, also a former one
+    # By holder, also a former one.
+    lease_ends_seconds: dict[str, float] = dataclasses.field(default_factory=dict)
 
     def end_lease(self, holder: str) -> None:
         if holder in self.lease_ends_seconds:

@@ -108,15 +108,10 @@ class PushPrefillGuard:
     def _schedule(self, schedule: Any, *arguments: Any, **named: Any) -> Any:
         """Ends a request before the step, since a write cannot be taken back."""
         self._leases.exchange()
-        failures = self._leases.failures
-        for request in self._leases.list_unrenewed(_MAX_UNRENEWED_SECONDS):
-            failures[request] = f"its lease has not been renewed for {_MAX_UNRENEWED_SECONDS:.0f} s"
-        for request in list(failures):
-            if request.is_finished():
-                del failures[request]
-            else:
-                self._leases.report_failure(request)
-                self._leases.end_with_error(request)
+        self._leases.fail_unrenewed(_MAX_UNRENEWED_SECONDS)
+        for request in self._leases.list_failed():
+            self._leases.report_failure(request)
+            self._leases.end_with_error(request)
         return schedule(*arguments, **named)
 
     def _update(self, update: Any, *arguments: Any, **named: Any) -> Any:
