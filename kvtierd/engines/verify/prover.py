@@ -14,9 +14,10 @@ from kvtierd.engines.ranks import list_ranks
 from kvtierd.engines.verify.asking import Asker
 from kvtierd.engines.verify.comparison import MAX_ROUNDS, HitOutcome, Judgement, judge
 from kvtierd.engines.verify.engine_under_test import EngineUnderTest
+from kvtierd.engines.verify.engine_use import IN_USE
 from kvtierd.engines.verify.prompts import random_prompt
 from kvtierd.engines.verify.sampling import HITS_PER_ROUND, Sampler
-from kvtierd.engines.verify.steps import IN_USE, Proof, ProofOptions, verify_engine
+from kvtierd.engines.verify.steps import Proof, ProofOptions, verify_engine
 from kvtierd.engines.verify.trust import ProofFinding
 from kvtierd.errors import KvtierError
 from kvtierd.node.stores.hit_proofs import ProofVerdict

@@ -22,8 +22,6 @@ from kvtierd.engines.client import EngineRefusedError
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.ranks import RankAddress, list_ranks
 from kvtierd.engines.verify.asking import (
-    MAX_PROBE_TOKENS,
-    SCRAPE_SECONDS,
     TOO_LONG_STATUSES,
     Asker,
     Reply,
@@ -31,10 +29,12 @@ from kvtierd.engines.verify.asking import (
 )
 from kvtierd.engines.verify.comparison import MAX_ROUNDS, Judgement, judge
 from kvtierd.engines.verify.engine_under_test import EngineUnderTest, miss_memory_seconds
+from kvtierd.engines.verify.engine_use import check_unused, has_clients
+from kvtierd.engines.verify.l3_writes import L3Writes
+from kvtierd.engines.verify.prompt_length import PromptLength
 from kvtierd.engines.verify.prompts import list_questions, nth_seed, random_prompt
 from kvtierd.engines.verify.sampling import HITS_BEFORE_CONTINUING, HITS_PER_ROUND, Questions, Sampler
 from kvtierd.engines.verify.verdict import (
-    MIN_RESTORED_SHARE,
     SHORT_PROMPT_CODES,
     RestoreContext,
     StepName,
@@ -49,22 +49,15 @@ from kvtierd.engines.verify.verdict import (
     judge_warm,
     shows_l3,
 )
-from kvtierd.errors import KvtierError, WorkloadError
+from kvtierd.errors import KvtierError
 from kvtierd.plan.engine import EngineObservation
 
 RESTORE_ATTEMPTS = 3
 USUAL_LENGTH = 3000
-MIN_LENGTH = 200
-MAX_GROWN_LENGTH = 200_000  # two blocks of 16,384 tokens
 MIN_GROWN_TOKENS = 512  # several blocks, and more than SGLang needs to ask L3
-CHARACTERS_PER_TOKEN = 6  # English text has about 4, so a prompt of this length usually fills a block
-FITTING_SHARE = 0.9  # of the engine's limit, for a length that is estimated
-SPECIAL_TOKENS = 8  # what a tokenizer may add to a prompt, whose characters take at most a token each
 LATER_SETTLE_SECONDS = 1.0  # after the first round, when L3 is known to work
 PUSH_OUT_FACTOR = 1.25  # times the tokens of L1
 PUSH_OUT_REQUESTS = 4  # at a time
-STABLE_SECONDS = 1.5
-IN_USE = "verify.in-use"
 
 Say = Callable[[str], None]
 
@@ -161,16 +154,14 @@ class _Verification:
         self._say = say
         self._asker = Asker(subject, max_tokens=options.max_tokens, timeout_seconds=options.request_seconds)
         self._sampler = Sampler(subject, self._asker, None)
-        block_length = (subject.spec.pool_support.block_tokens or 0) * CHARACTERS_PER_TOKEN
-        self._length = options.length or max(options.first_length, block_length)
-        self._max_length = options.length or MAX_GROWN_LENGTH
-        self._characters_per_token = 1.0
+        self._writes = L3Writes(self._asker, say)
+        block_tokens = subject.spec.pool_support.block_tokens or 0
+        self._length = PromptLength(options.length, options.first_length, block_tokens)
         self._wanted_hits = options.wanted_hits
         self._prompt_count = 0
         self._seed = options.seed  # of the present prompt
         self._replies: dict[StepName, Reply] = {}  # to the present prompt
         self._other_reply: Reply | None = None
-        self._written_before: int | None = None
         self._steps: list[VerifyStep] = []
         self._remarks: list[str] = []
         self._judgement: Judgement | None = None
@@ -195,11 +186,11 @@ class _Verification:
 
     @property
     def _prompt(self) -> str:
-        return random_prompt(self._seed, self._length)
+        return random_prompt(self._seed, self._length.characters)
 
     @property
     def _other_prompt(self) -> str:
-        return random_prompt(nth_seed(self._seed, 1), self._length)
+        return random_prompt(nth_seed(self._seed, 1), self._length.characters)
 
     @property
     def has_found_off_hits(self) -> bool:
@@ -228,6 +219,7 @@ class _Verification:
             )
         if is_right and len({reply.answer.text for reply in self._replies.values()}) > 1:
             self._add_remark("the texts differ, but only by rounding at a near tie")
+        may_have_had_clients = self._options.yields_to_clients and self.fault is not None
         return Proof(
             self._subject.spec.name,
             self._options.seed,
@@ -238,9 +230,7 @@ class _Verification:
             self._answered,
             self._judgement.evidence if self._judgement is not None and is_right else "",
             self._saved,
-            had_clients=self._options.yields_to_clients
-            and self.fault is not None
-            and await self._has_clients(),
+            had_clients=may_have_had_clients and await has_clients(self._subject, self._asker),
             judgement=self._judgement,
         )
 
@@ -321,7 +311,7 @@ class _Verification:
         restored = await self._run_restored_step(wanted_tokens)
         if restored is None:
             return False
-        self._saved = (self._seed, self._length)
+        self._saved = (self._seed, self._length.characters)
         await sampler.add_hit(own[0], self._replies["restored"])
         if warm is not None and self._record_fault(judge_again(await self._run_step("again", Route.L1))):
             return False
@@ -369,13 +359,13 @@ class _Verification:
             return
         if self._subject.computes_through_pool and self._options.max_tokens > 1:
             await sampler.add_decoded(self._take_seeds(1))
-        prompt_tokens = self._steps[0].tokens.prompt or self._length
+        prompt_tokens = self._steps[0].tokens.prompt or self._length.characters
         continued = await sampler.continue_hit(self._prompt, prompt_tokens, self._take_seeds(1))
         await sampler.take_hits([continued] if continued else [other, own], HITS_PER_ROUND)
 
     async def _try_flush(self) -> bool:
         """Empties L1 and L2 once more, and returns whether that was possible and allowed."""
-        if self._yields_to_clients() and await self._has_clients():
+        if self._yields_to_clients() and await has_clients(self._subject, self._asker):
             return False
         try:
             return not await self._subject.send_flush()
@@ -393,8 +383,7 @@ class _Verification:
             self._steps = []
             self._replies = {}
             self._other_reply = None
-            before = await self._asker.scrape()
-            self._written_before = None if before is None else before.l3_written_tokens
+            self._writes.count_from(await self._asker.scrape())
             cold = await self._run_cold_step()
             self._miss_forgotten_at = None
             if not self._subject.probe_key:  # a guard keeps this probe from asking the pool
@@ -417,11 +406,10 @@ class _Verification:
 
     def _double_prompt(self) -> bool:
         """Returns false if the prompt may not grow any more."""
-        if 2 * self._length > self._max_length:
-            return False
-        self._length *= 2
-        self._say(f"the prompt may be too short: once more with {self._length:,} characters")
-        return True
+        has_grown = self._length.double()
+        if has_grown:
+            self._say(f"the prompt may be too short: once more with {self._length.characters:,} characters")
+        return has_grown
 
     def _take_seeds(self, count: int) -> int:
         """Returns the first of so many seeds that this verification has not used, counted as by ``nth_seed``."""
@@ -451,7 +439,7 @@ class _Verification:
     async def _run_cold_step(self) -> VerifyStep:
         """Runs the cold step. If the engine refuses the prompt, shortens it for all steps and retries.
 
-        Raises ``EngineRefusedError`` unless the status is 400 or 413 and a known token limit allows ``MIN_LENGTH``.
+        Raises ``EngineRefusedError`` unless the status is 400 or 413 and a known token limit leaves enough room.
 
         The prompt is shortened only after a refusal, since only the engine knows its number of tokens.
         """
@@ -462,27 +450,25 @@ class _Verification:
                 raise
             await self._shorten_prompt(error)
             return await self._run_cold_step()
-        self._characters_per_token = self._length / (cold.tokens.prompt or self._length)
+        self._length.note_tokens(cold.tokens.prompt)
         return cold
 
     async def _shorten_prompt(self, refusal: EngineRefusedError) -> None:
         limit = 0
         with contextlib.suppress(KvtierError):
             _, limit = await self._asker.fetch_served_model()
-        room_tokens = limit - self._options.max_tokens - SPECIAL_TOKENS
-        # If the estimate from a shorter prompt is refused too, a character is taken for a token, which always fits.
-        length = max(room_tokens, int(FITTING_SHARE * room_tokens * self._characters_per_token))
-        self._characters_per_token = 1.0
-        if not MIN_LENGTH <= length < self._length:
+        length = self._length
+        if not length.shorten(limit - self._options.max_tokens):
             message = re.search(r'"message": ?"((?:[^"\\]|\\.)*)', refusal.why)  # the JSON may be cut off
             raise EngineRefusedError(
-                f"{self._subject.spec.name} refuses a prompt of {self._length:,} characters",
+                f"{self._subject.spec.name} refuses a prompt of {length.characters:,} characters",
                 status=refusal.status,
                 why=message[1] if message else refusal.why,
                 hint="if it is too long for the engine's max-model-len, lower --length or --max-tokens",
             ) from None
-        self._remarks.append(f"the engine takes {limit:,} tokens, so --length was lowered to {length:,}")
-        self._length = self._max_length = length
+        self._remarks.append(
+            f"the engine takes {limit:,} tokens, so --length was lowered to {length.characters:,}"
+        )
 
     async def _run_shared_step(self, wanted_tokens: int, restored: VerifyStep) -> VerifyStep | None:
         """Sends the prompt to the last rank, which is the likeliest to be on another host.
@@ -542,7 +528,7 @@ class _Verification:
         sample = await self._asker.scrape()
         stored = RestoreContext(
             is_decode=self._subject.is_decode,
-            written_tokens=self._l3_tokens_written(sample),
+            written_tokens=self._writes.count_tokens(sample),
             has_l3=None if sample is None else sample.l3_query_tokens is not None,
             l2_capacity_tokens=self._capacity_of_one_rank(sample.l2_capacity_tokens if sample else None),
             after_restart=self._options.restart,
@@ -552,52 +538,12 @@ class _Verification:
         )
         return None if self._record_fault(judge_restored(wanted_tokens, restored, stored)) else restored
 
-    async def _has_clients(self) -> bool:
-        """Returns whether the counters show more than kvtierd's own requests, or are unknown."""
-        return not await self._is_unused(await self._asker.scrape(), self._asker.sent_tokens)
-
-    async def _is_unused(self, sample: EngineObservation | None, own_tokens: int) -> bool:
-        if sample is None or sample.l1_query_tokens is None:
-            return False
-        query_tokens = sample.l1_query_tokens - self._subject.proof_tokens - own_tokens
-        return query_tokens <= MAX_PROBE_TOKENS or await self._probe_whether_unused(sample, query_tokens)
-
-    async def _probe_whether_unused(self, sample: EngineObservation, query_tokens: int) -> bool:
-        """Returns whether the engine has served only idle probes. May send one probe to learn a probe's size."""
-        talk = self._subject.spec.talk
-        requests = max((sample.ttft_buckets or {}).values(), default=0)
-        if talk is None or talk.generation is None or query_tokens > requests * MAX_PROBE_TOKENS:
-            return False
-        try:
-            body = await self._subject.send_request(talk.generation, timeout_seconds=SCRAPE_SECONDS)
-            return query_tokens <= MAX_PROBE_TOKENS + requests * (
-                self._subject.driver.tokens(body).prompt or 0
-            )
-        except (KvtierError, ValueError):
-            return False
-
     async def _check_flush_allowed(self, sample: EngineObservation | None, own_tokens: int = 0) -> None:
-        """Raises ``verify.in-use`` without --yes if the engine may be in use, since a flush drops others' blocks.
-
-        Unknown counters count as use. May send one probe to the engine.
-        """
-        empties_nothing = bool(self._subject.probe_key) and not self._options.restart
-        if self._options.yes or empties_nothing or await self._is_unused(sample, own_tokens):
-            return
-        query_tokens = None if sample is None else sample.l1_query_tokens
-        how = (
-            "is not known to be unused"
-            if query_tokens is None
-            else f"has served {query_tokens - self._subject.proof_tokens:,} prompt tokens already"
-        )
-        what = "restarted" if self._options.restart else "emptied"
-        l3 = "the part of the pool in its processes is lost too" if self._loses_pool else "L3 is not touched"
-        raise WorkloadError(
-            f"{self._subject.spec.name} {how}: its L1 and L2 have to be {what} for the proof",
-            why=f"whoever uses it then waits for what was cached there; {l3}",
-            hint="add --yes to accept that",
-            code=IN_USE,
-        )
+        """Raises ``verify.in-use`` without --yes if a flush or a restart may drop others' blocks."""
+        restarts = self._options.restart
+        empties_nothing = bool(self._subject.probe_key) and not restarts
+        if not (self._options.yes or empties_nothing):
+            await check_unused(self._subject, sample, own_tokens, restarts=restarts)
 
     async def _empty_l1_and_l2(self) -> bool:
         """Empties L1 and L2 by a restart, a flush or filler prompts. Records a fault and returns False if impossible.
@@ -617,7 +563,7 @@ class _Verification:
             self.is_restarting = True
             await asyncio.to_thread(subject.restart)
             self.is_restarting = False
-            self._written_before = None  # the new process counts from zero
+            self._writes.count_from(None)
             return True
         if self._l1_is_off or subject.probe_key:
             return True
@@ -657,7 +603,7 @@ class _Verification:
 
         async def send_filler_prompts() -> None:
             for seed in seeds:
-                await self._asker.fill_l1(random_prompt(seed, self._length), self._main_rank)
+                await self._asker.fill_l1(random_prompt(seed, self._length.characters), self._main_rank)
 
         await asyncio.gather(*(send_filler_prompts() for _ in range(PUSH_OUT_REQUESTS)))
         return True
@@ -666,39 +612,12 @@ class _Verification:
         return None if engine_tokens is None else engine_tokens // max(1, len(self._ranks))
 
     async def _wait_for_l3_writes(self, wanted_tokens: int) -> None:
-        """Waits until the L3 write counter is high enough and stable, or for a fixed time without such a counter.
-
-        Stops polling without an error after a third of the deadline.
-        """
         self.current_step = "writing to L3"
         settle_seconds = self._options.settle_seconds
         if self._saved is not None:
             settle_seconds = min(settle_seconds, LATER_SETTLE_SECONDS)
-        sample = await self._asker.scrape()
-        if sample is None or sample.l3_written_tokens is None:
-            self._say(f"waiting {settle_seconds:g} s for L3 to be written (the engine does not count it)")
-            await asyncio.sleep(settle_seconds)
-            return
-        self._say("waiting until L3 has been written")
-        deadline = time.monotonic() + self._options.deadline_seconds / 3
-        stable_seconds = min(STABLE_SECONDS, settle_seconds)
-        last = self._l3_tokens_written(sample)
-        changed_at = time.monotonic()
-        while time.monotonic() < deadline:
-            written_tokens = self._l3_tokens_written(await self._asker.scrape())
-            if written_tokens != last:
-                last = written_tokens
-                changed_at = time.monotonic()
-            is_enough = (written_tokens or 0) >= MIN_RESTORED_SHARE * wanted_tokens
-            if is_enough and time.monotonic() - changed_at >= stable_seconds:
-                return
-            await asyncio.sleep(0.25)
-
-    def _l3_tokens_written(self, sample: EngineObservation | None) -> int | None:
-        """Returns the tokens written to L3 since the verification or the engine's restart began; ``None`` if unknown."""
-        if sample is None or sample.l3_written_tokens is None:
-            return None
-        return sample.l3_written_tokens - (self._written_before or 0)
+        limit_seconds = self._options.deadline_seconds / 3
+        await self._writes.wait(wanted_tokens, settle_seconds=settle_seconds, limit_seconds=limit_seconds)
 
     async def _run_step(self, name: StepName, route: Route, rank: RankAddress | None = None) -> VerifyStep:
         """Sends the prompt once, by default to the main rank, then records and returns the step.

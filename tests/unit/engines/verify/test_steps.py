@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvtierd.engines.verify import asking
+from kvtierd.engines.verify import asking, l3_writes
 from kvtierd.engines.verify import steps as proof_module
 from kvtierd.engines.verify.engine_under_test import EngineUnderTest
 from kvtierd.engines.verify.prompts import list_questions, nth_seed, random_prompt
@@ -162,7 +162,7 @@ def simulated_waits(monkeypatch):
         await real_sleep(0)
 
     monkeypatch.setattr(proof_module.asyncio, "sleep", sleep)
-    for module in (proof_module, asking):
+    for module in (proof_module, asking, l3_writes):
         monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: now, perf_counter=lambda: now))
 
 
