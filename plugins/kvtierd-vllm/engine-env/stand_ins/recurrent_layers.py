@@ -87,7 +87,8 @@ def keep_counts_of_accepted_drafts() -> None:
 
     def restore_and_prepare(runner: Any, *arguments: Any, **named: Any) -> Any:
         batch = runner.input_batch
-        if runner.use_async_scheduling and batch.prev_req_id_to_index:
+        has_counted = hasattr(runner, "accepted_by_last_row")  # of a pipeline, only the last stage counts
+        if has_counted and runner.use_async_scheduling and batch.prev_req_id_to_index:
             batch.num_accepted_tokens_cpu[:] = runner.accepted_by_last_row
         return prepare(runner, *arguments, **named)
 
