@@ -70,6 +70,18 @@ def has_ended(waiter, seconds=LONGEST_SECONDS):
     return not waiter.is_alive()
 
 
+def test_a_pinned_save_reaches_the_thread_once_even_if_it_is_withdrawn():
+    thread = SavingThread()
+    thread.step = Step(SCHEDULER, 1)
+    early, late, unpinned = (SimpleNamespace(can_save=False, event_id=event) for event in (1, 2, None))
+    thread.request_queue.put(late)
+
+    for _ in range(2):
+        thread.saves.queue_withdrawn([early, late, unpinned])
+
+    assert list(thread.request_queue.queue) == [late, early]
+
+
 def test_a_save_belongs_to_the_step_that_has_queued_it(thread):
     for number in (1, 1, 3):
         thread.queue_save(number)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import collections
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 from .hooks import require, wrap
@@ -12,6 +12,11 @@ from .owned_blocks import skip_gaps_of_whole_blocks
 from .protocol import MAY_SAVE_ATTRIBUTE, Step
 
 _LIFE_CHECK_SECONDS: Final = 0.1
+_QUEUED_ATTRIBUTE: Final = "kvtierd_is_queued"
+
+
+def _has_pinned_blocks(save: Any) -> bool:
+    return getattr(save, "event_id", None) is not None
 
 
 class SaveQueue:
@@ -50,10 +55,22 @@ class SaveQueue:
             while self._steps and self.thread.is_alive():
                 self._changed.wait(_LIFE_CHECK_SECONDS)
 
+    def queue_withdrawn(self, saves: Iterable[Any]) -> None:
+        """Queues the pinned saves that the connector has withdrawn after a failed load.
+
+        The thread passes over them, but reports their end. Without that, the scheduler would never unpin their blocks.
+        """
+        for save in filter(_has_pinned_blocks, saves):
+            # A load's own thread can withdraw a save that is queued already. Its end must be reported only once.
+            if not save.can_save and not hasattr(save, _QUEUED_ATTRIBUTE):
+                self.thread.request_queue.put(save)
+
     def _put(self, put: Any, save: Any, *arguments: Any, **named: Any) -> None:
         with self._changed:
             if save is not None:  # the thread passes over that
                 self._steps.append(self._current_step())
+            if _has_pinned_blocks(save):
+                setattr(save, _QUEUED_ATTRIBUTE, True)
             put(save, *arguments, **named)
 
     def _handle(self, handle: Any, save: Any) -> Any:

@@ -50,6 +50,7 @@ class WorkerGuard:
             store,
             "bind_connector_metadata",
             "start_load_kv",
+            "wait_for_save",
             "get_finished",
             "get_block_ids_with_load_errors",
         )
@@ -63,6 +64,7 @@ class WorkerGuard:
         self._saves_layers_unmasked = store.use_layerwise and not has_masks
         self._take_failed_blocks = store.get_block_ids_with_load_errors
         self._step = _NO_STEP
+        self._metadata: Any = None  # of that step
         self._answered_step = 0
         self._saves: SaveQueue | None = None
         self._unsaved_steps: collections.deque[int] = collections.deque()
@@ -81,6 +83,8 @@ class WorkerGuard:
             wrap(store, "handle_preemptions", self._before_blocks_are_cleared)
         wrap(store, "bind_connector_metadata", self._begin_step)
         wrap(store, "start_load_kv", self._prepare_loads)
+        if not store.use_layerwise:
+            wrap(store, "wait_for_save", self._queue_saves)
         if hasattr(store, "get_transfer_results"):
             wrap(store, "get_transfer_results", self._get_transfer_results)
         else:
@@ -127,6 +131,7 @@ class WorkerGuard:
             if may_save_gaps and not all(map(start_behind_gaps, metadata.requests)):
                 step = step._replace(may_save=False)
             self._step = step
+            self._metadata = metadata
             self._zeroing.begin_step(metadata)
             memcache.access.begin_step(_read_end_of_scheduler_lease(metadata))
             if step.has_saves:
@@ -162,6 +167,12 @@ class WorkerGuard:
             result = prepare(*arguments, **named)
         if self._take_failed_blocks():
             self.note_failed_load()
+        return result
+
+    def _queue_saves(self, queue: Any, *arguments: Any, **named: Any) -> Any:
+        result = queue(*arguments, **named)
+        if self._saves is not None and self._step.has_saves:
+            self._saves.queue_withdrawn(self._metadata.requests)
         return result
 
     def _get_transfer_results(self, get_results: Any, *arguments: Any, **named: Any) -> Any:
