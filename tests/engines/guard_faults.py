@@ -19,6 +19,7 @@ from tests.support.waiting import wait_until
 HANG_SECONDS = 45.0  # a request takes under a second on idle cores
 ARRIVAL_SECONDS = 1.0  # for a request, or its abort, to get from the API server to the scheduler
 STORED_BLOCKS = 4
+SHORT_BLOCKS = 4
 LONG_BLOCKS = 12
 ROWS = {}  # (version, kind, guarded) -> fault -> Tally
 
@@ -220,15 +221,22 @@ def kill_holder(node):
 
 
 def slow_saves(subject, _meet):
-    """Blocks behind a sliding window are reused meanwhile."""
-    seeds = [uuid.uuid4().hex for _ in range(2)]
+    """Blocks behind a sliding window are reused meanwhile.
+
+    The connector awaits the saves of a request that has ended. So the first goes on, and the others fit beside it.
+    """
+    long_seed, *short_seeds = (uuid.uuid4().hex for _ in range(3))
     subject.empty_l1()
+    has_saved = subject.hooks / "saved-0"
+    has_saved.unlink(missing_ok=True)
     with subject.hook("slow-saves", "0.2"):
-        with subject.asking([prompt(seed, LONG_BLOCKS) for seed in seeds]):
-            pass
+        with subject.asking([prompt(long_seed, LONG_BLOCKS)], max_tokens=64):
+            wait_until(has_saved.exists, HANG_SECONDS, f"{subject.engine.name} saves", 0.01)
+            with subject.asking([prompt(seed, SHORT_BLOCKS) for seed in short_seeds]):
+                pass
         subject.empty_l1()
-    for seed in seeds:
-        subject.audit(seed, LONG_BLOCKS)
+    subject.audit(long_seed, LONG_BLOCKS)
+    subject.audit(short_seeds[0], SHORT_BLOCKS)
 
 
 def lost_save(subject, _meet):
