@@ -33,6 +33,8 @@ from tests.support.waiting import wait_until
 PUSH = {"kv_connector": "MooncakeConnectorV2", "kv_connector_extra_config": {"use_layerwise": True}}
 PREFILL = {"args": {"max-num-seqs": 1}}
 DECODE = {"env": {"VLLM_MOONCAKE_ABORT_REQUEST_TIMEOUT": "6"}}
+# Several tests in a row let every handover time out, for which the policy would restart decode.
+WITHOUT_ACTIONS = {"policy": {"dry_run": True}}
 WITH_FLUSH = {"env": {"VLLM_SERVER_DEV_MODE": "1"}}
 RESERVED_BLOCKS = 16
 # Of the model's four layers, three share one buffer. From 0.34 on, only a prefill engine may do that.
@@ -51,7 +53,7 @@ guarded_or_not = pytest.mark.parametrize("is_guarded", [True, False], ids=["guar
 def running(of_prefill, of_decode, kind=""):
     version = merge(engine_settings_of(VLLM_ASCEND_0_35), WITH_FLUSH)
     by_role = {"prefill": merge(version, of_prefill), "decode": merge(version, of_decode)}
-    with VllmHandoverLab(transfer=PUSH, by_role=by_role, kind=kind) as started:
+    with VllmHandoverLab(WITHOUT_ACTIONS, transfer=PUSH, by_role=by_role, kind=kind) as started:
         for engine in started.engines.values():
             engine.fields = started.gateways["a"].fields
         yield started
