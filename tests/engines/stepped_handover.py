@@ -251,7 +251,8 @@ class Reservation:
         push.PushPrefillGuard(self.prefill.scheduler)
         self.table = leases.LeaseTable(max_holders=1)
         self.name = self.table.add("blocks")
-        self.params = {push.RESERVATION_FIELD: [self.name, wire.LeaseServer(self.table, "127.0.0.1").port]}
+        port = wire.LeaseServer(self.table, "127.0.0.1").port
+        self.params = {"remote_host": "127.0.0.1", push.RESERVATION_FIELD: [self.name, port]}
         self.request = self.prefill.add(self.params)
         with self.without_seats():
             self.prefill.step_until(lambda: self.table._handovers[self.name].is_leased(time.monotonic()))
