@@ -212,7 +212,7 @@ STAGES = (
     Stage(
         "pool-guard",
         Level.RELEASE,
-        25,
+        37,
         ("make setup-engines", "pytest tests/engines"),
         ("pool_guard",),
         ("g++",),
@@ -220,7 +220,7 @@ STAGES = (
     Stage(
         "engines-release",
         Level.RELEASE,
-        120,
+        140,
         ("make setup-engines", f"pytest -n 2 {BY_FILE} tests/engines"),
         ("engines",),
         ("g++", "libibverbs.so"),  # Mooncake's transfer engine links it

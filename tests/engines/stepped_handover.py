@@ -27,6 +27,9 @@ from vllm.v1.request import Request, RequestStatus
 
 OPTIONS = {"skip-tokenizer-init": True}
 L1_BLOCKS = 20
+QUICK_RENEWAL_SECONDS = (
+    0.1  # with one in every step, the questions would pile up faster than they are answered
+)
 PROMPT = list(range(2 * BLOCK_TOKENS + 8))
 RECOMPUTE_SCHEDULER = "vllm_ascend.core.recompute_scheduler.RecomputeScheduler"
 
@@ -79,6 +82,7 @@ class Engine:
         while not condition():
             assert time.monotonic() < deadline
             self.step()
+            time.sleep(0.001)  # as vLLM does, which lets the guard's threads run
 
     def begin_copy(self, params):
         request = self.add(params)
@@ -157,7 +161,7 @@ def decode_stalls_beyond_its_lease(pair):
 
 
 def lease_is_renewed(pair):
-    with mock.patch.object(holder, "RENEWAL_SECONDS", 0):
+    with mock.patch.object(holder, "RENEWAL_SECONDS", QUICK_RENEWAL_SECONDS):
         with mock.patch.object(leases, "LEASE_SECONDS", 0):
             request = pair.decode.begin_copy(pair.params)
         answer = leases.LeaseTable.answer
@@ -171,7 +175,7 @@ def lease_is_renewed(pair):
 
 def prefill_ends_during_the_copy(pair):
     """The request keeps its own blocks for as long as the copy writes to them."""
-    with mock.patch.object(holder, "RENEWAL_SECONDS", 0):
+    with mock.patch.object(holder, "RENEWAL_SECONDS", QUICK_RENEWAL_SECONDS):
         request = pair.decode.begin_copy(pair.params)
         with mock.patch.object(
             wire.asyncio, "open_connection", side_effect=ConnectionRefusedError
