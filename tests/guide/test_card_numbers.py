@@ -48,7 +48,9 @@ def plan_on_cards_2_and_3(tier, version, extra_devices):
         meta={"version": version, "endpoint": "direct", **ports},
         engine=[engine(devices=[2, 3], **vllm, **container)],
     )
-    return plan(settings, host("a2-8cards"), load_plugins().bounded)
+    inventory = host("a2-8cards")
+    installs = tuple(each.model_copy(update={"memcache_version": version}) for each in inventory.memcache)
+    return plan(settings, inventory.model_copy(update={"memcache": installs}), load_plugins().bounded)
 
 
 def as_in_its_container(unit):
