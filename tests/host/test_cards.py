@@ -1,6 +1,6 @@
 """The driver's rules on the test host: who claims a card, and what a start waits for."""
 
-from tests.host.engine_image import IMAGE, PYTHON
+from tests.host.engine_image import IMAGE, PREFIX, PYTHON
 from tests.host.npu_host import META, POOL, engine
 
 ENGINE = "kvtier-engine-qwen3"
@@ -106,9 +106,13 @@ def test_two_containers_on_one_die_are_refused_and_the_ways_out_work(host):
 
 
 def test_an_old_memcache_is_refused_on_a_renumbered_card_until_the_lower_ones_are_added(host):
+    old = "localhost/old-memcache"
+    relabel = f"sed -i /^Version:/s/1.3.0/1.0.0/ {PREFIX}/lib/*/*/memcache_hybrid-*/METADATA"
+    host.shell(f"printf 'FROM {IMAGE}\\nRUN {relabel}\\n' | docker build -t {old} -")
+
     def card_refusals(more):
         old_pool = POOL.replace("host_shm", "device_rdma") + META.replace("1.3.0", "1.0.0")
-        host.write("/etc/kvtierd/kvtierd.toml", old_pool + engine(device=2, more=more))
+        host.write("/etc/kvtierd/kvtierd.toml", (old_pool + engine(device=2, more=more)).replace(IMAGE, old))
         return [refusal for refusal in host.json("plan")["refusals"] if refusal["code"].startswith("card.")]
 
     lower_cards = '["/dev/davinci0", "/dev/davinci1"]'
