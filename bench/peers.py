@@ -113,8 +113,8 @@ async def _observers(directory: Path, observers: int, port: int) -> None:
     from kvtierd.cluster.peers.leader_cache import LeaderCache
     from kvtierd.cluster.peers.link import PeerLink
     from kvtierd.cluster.peers.refusals import RefusalCounter
+    from kvtierd.cluster.peers.transport import LARGE_CLUSTER_KEEPALIVE_SECONDS
     from kvtierd.cluster.peers.view_stream import ViewStream
-    from kvtierd.cluster.peers.wire import LARGE_CLUSTER_KEEPALIVE_SECONDS
 
     names = set(_names(observers))
     base = _settings(directory, observers, port, "o0")

@@ -26,6 +26,14 @@ def sanitize(text: str) -> str:
     return _UNSAFE.sub(lambda match: match[0].encode("unicode_escape").decode(), _COLOUR.sub("", text))
 
 
+def to_printable_line(text: str, max_chars: int) -> str:
+    """Sanitizes the text and cuts it with an ellipsis. A tab, or any space but the usual one, becomes that one."""
+    shown = sanitize(text)
+    if not shown.isprintable():
+        shown = "".join(char if char.isprintable() else " " for char in shown)
+    return shown if len(shown) <= max_chars else shown[: max_chars - 1] + "…"
+
+
 def sanitize_lines(text: str) -> str:
     """Returns the text without colours and with unsafe characters escaped, but keeps line breaks."""
     return "\n".join(map(sanitize, text.split("\n")))

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 from kvtierd.base.clock import unix_seconds
 from kvtierd.base.events import Event, EventLog
-from kvtierd.cluster.peers.events import MAX_EVENTS
+from kvtierd.cluster.peers.limits import MAX_EVENTS
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.errors import ClusterError
 

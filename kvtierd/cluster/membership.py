@@ -19,7 +19,7 @@ from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.marks import MaintenanceMark
 from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.cluster.peers.server import MAX_ADDED_PEERS
-from kvtierd.cluster.peers.wire import SILENCE_SECONDS
+from kvtierd.cluster.peers.transport import SILENCE_SECONDS
 from kvtierd.cluster.preflight import peer_listen_address
 from kvtierd.quantities import format_duration
 from kvtierd.settings import ClusterSettings, Settings

@@ -12,7 +12,7 @@ from kvtierd.base.problems import Problem
 from kvtierd.base.tasks import Job
 from kvtierd.cluster.peers.facts import KeyFacts, NodeFacts, PlacedEngine
 from kvtierd.cluster.peers.key_match import EXPONENT_BITS, KeyMatch
-from kvtierd.cluster.peers.summary import to_short_line
+from kvtierd.cluster.peers.limits import MAX_LINE_CHARS, to_line
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
 from kvtierd.daemon import host_differences
 from kvtierd.daemon.host_differences import MissingEngine
@@ -116,7 +116,9 @@ class DifferenceWatch:
             is_here = not engine.nodes or plan.node in engine.nodes
             if is_here and spec is not None and spec.setup is not None:
                 spans_hosts = bool(self._node.spanned_nodes(spec))
-                placed = placed._replace(served_name=to_short_line(spec.setup.model), spans_hosts=spans_hosts)
+                placed = placed._replace(
+                    served_name=to_line(spec.setup.model, MAX_LINE_CHARS), spans_hosts=spans_hosts
+                )
             if is_here and (run := running.get(placed.unit)) is not None:
                 # Weights without files to sample have no digest, but the operator may have named them.
                 keys = self._node.supervisor.running_spec(spec).kv_keys if spec is not None else None

@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Collection, Mapping, Sequence
 
 from kvtierd import __version__
+from kvtierd.base.messages import to_message
 from kvtierd.base.problems import Problem, distinct_lines
 from kvtierd.cluster.membership import ClusterState
 from kvtierd.cluster.peers.facts import PartRun
@@ -15,7 +16,7 @@ from kvtierd.daemon.unit_problems import advice_after_failure
 from kvtierd.engines.benefit.report import benefit_reports
 from kvtierd.node.host_setup import HugepageState
 from kvtierd.observe.curve import POINTS_PER_POOL, PoolCurve
-from kvtierd.observe.snapshot import DiskSnapshot, Snapshot, sum_known
+from kvtierd.observe.snapshot import Snapshot, sum_known
 from kvtierd.plan.model import NodePlan
 from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.ssd.report import disk_summary, ssd_tier_figures, ssd_tier_state
@@ -40,7 +41,7 @@ class PolicyDecisions:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeState:
-    """Everything the status is made of."""
+    """Everything the status is made of. A field with the name of one in ``StatusReply`` is copied into it."""
 
     plan: NodePlan | None
     views: Sequence[UnitView]
@@ -79,24 +80,17 @@ class NodeState:
 
 def unit_message(view: UnitView, remark: str = "") -> pb.Unit:
     """Returns a unit's message with the fields that every reply has, and at most ``MAX_LAST_LINES`` of output."""
-    return pb.Unit(
-        id=view.id,
-        kind=view.kind,
-        name=view.name,
-        state=view.state,
-        reason=_escape_invalid_utf8(view.reason or ""),
-        pid=view.pid,
+    return to_message(
+        pb.Unit,
+        view,
         since=view.since_unix_seconds,
-        restarts=view.restarts,
-        next_try_in_seconds=view.next_try_in_seconds,
-        last_lines=list(view.last_lines)[-MAX_LAST_LINES:],
-        stale=view.stale,
+        last_lines=view.last_lines[-MAX_LAST_LINES:],
         last_exit=view.last_exit.describe() if view.last_exit else "",
         remark=remark,
         advised=view.failure is not None,
-        cause=_escape_invalid_utf8(view.cause),
-        remedy=_escape_invalid_utf8(view.failure.remedy) if view.failure else "",
-        old_process_serves=view.old_process_serves,
+        remedy=view.failure.remedy if view.failure else "",
+        automatic_restarts=None,
+        failed_starts=None,
     )
 
 
@@ -108,7 +102,7 @@ def _status_unit_message(view: UnitView, state: NodeState) -> pb.Unit:
     unit.blocked = view.id in state.blocked_units
     advice = advice_after_failure(view.id, state.units_with_new_settings) if view.start_error else ""
     unit.failed_starts.CopyFrom(
-        pb.FailedStarts(count=view.failed_starts, error=_escape_invalid_utf8(view.start_error), advice=advice)
+        to_message(pb.FailedStarts, count=view.failed_starts, error=view.start_error, advice=advice)
     )
     if view.id in state.hit_proofs:
         unit.hit_proof.CopyFrom(state.hit_proofs[view.id])
@@ -120,21 +114,7 @@ def _status_unit_message(view: UnitView, state: NodeState) -> pb.Unit:
 
 
 def problem_message(problem: Problem) -> pb.ProblemRecord:
-    return pb.ProblemRecord(
-        code=problem.code,
-        message=_escape_invalid_utf8(problem.message),
-        cause=_escape_invalid_utf8(problem.cause),
-        hint=_escape_invalid_utf8(problem.hint),
-        unit=problem.unit,
-        subject=_escape_invalid_utf8(problem.subject),
-        cluster_wide=problem.is_cluster_wide,
-        text=_escape_invalid_utf8(problem.text),
-    )
-
-
-def _escape_invalid_utf8(text: str) -> str:
-    """Escapes what protobuf refuses, such as the undecodable bytes of a file name."""
-    return text.encode(errors="backslashreplace").decode()
+    return to_message(pb.ProblemRecord, problem, cluster_wide=problem.is_cluster_wide)
 
 
 def part_messages(others: Mapping[str, PartRun | None]) -> list[pb.OtherPart]:
@@ -143,7 +123,7 @@ def part_messages(others: Mapping[str, PartRun | None]) -> list[pb.OtherPart]:
         "", state="unknown", reason="its kvtierd does not answer, or does not report this engine"
     )
     runs = {name: run or silent for name, run in others.items()}
-    return [pb.OtherPart(node=name, state=run.state, reason=run.reason) for name, run in runs.items()]
+    return [to_message(pb.OtherPart, run, node=name) for name, run in runs.items()]
 
 
 def tier_messages(snapshot: Snapshot, pool_view: PoolView, *, fresh_seconds: float) -> list[pb.Tier]:
@@ -215,49 +195,8 @@ def _ssd_tier_message(snapshot: Snapshot) -> pb.Tier:
         hit_rate_5m=ssd.hit_rates.get(300),
         read_share=ssd.read_share,
         age_seconds=None if read_at_seconds is None else snapshot.now_seconds - read_at_seconds,
-        disks=map(_disk_message, snapshot.disks),
+        disks=[to_message(pb.SsdDevice, disk, summary=disk_summary(disk)) for disk in snapshot.disks],
     )
-
-
-def _disk_message(disk: DiskSnapshot) -> pb.SsdDevice:
-    return pb.SsdDevice(
-        name=disk.name,
-        unit=disk.unit,
-        size_bytes=disk.size_bytes,
-        off=disk.off,
-        written_bytes=disk.written_bytes,
-        written_bytes_per_day=disk.written_bytes_per_day,
-        measured_seconds=disk.measured_seconds,
-        healthy=disk.healthy,
-        wear_used_percent=disk.wear_used_percent,
-        life_left_days=disk.life_left_days,
-        health_problem=disk.health_problem,
-        summary=disk_summary(disk),
-    )
-
-
-def _benefit_messages(snapshot: Snapshot) -> list[pb.PoolBenefit]:
-    messages = []
-    for report in benefit_reports(snapshot):
-        benefit = report.benefit
-        message = pb.PoolBenefit(
-            unit=report.unit,
-            summary=report.summary,
-            advice=report.advice,
-            verdict=benefit.verdict,
-            reason=benefit.reason,
-            hit_saving_seconds=benefit.hit_saving_seconds,
-            hit_share=benefit.hit_share,
-            net_saving_seconds=benefit.net_saving_seconds,
-            miss_cost_seconds=benefit.miss_cost_seconds,
-            error_seconds=benefit.error_seconds,
-            pairs=benefit.pairs,
-            saved_ratio=benefit.saved_ratio,
-            min_load_tokens=benefit.min_load_tokens,
-            min_load_setting=benefit.min_load_setting,
-        )
-        messages.append(message)
-    return messages
 
 
 def _curve_message(curve: PoolCurve | None) -> pb.HitRateCurve | None:
@@ -274,14 +213,7 @@ def _curve_message(curve: PoolCurve | None) -> pb.HitRateCurve | None:
         )
         for index, hit_rate in enumerate(curve.hit_rates)
     ]
-    return pb.HitRateCurve(
-        reason=curve.reason,
-        summary=curve.summary,
-        measured_hit_rate=curve.measured_hit_rate,
-        sampling_rate=curve.sampling_rate,
-        error=curve.error,
-        points=points,
-    )
+    return to_message(pb.HitRateCurve, curve, points=points)
 
 
 def _engine_tier_state(age_seconds: float | None, fresh_seconds: float) -> tuple[str, str]:
@@ -299,54 +231,44 @@ def status_message(state: NodeState) -> pb.StatusReply:
     expects_units = bool(plan.units) if plan else not state.planned
     # 9 is above every value of ``_KIND_ORDER``, so an unknown kind comes last.
     views = sorted(state.views, key=lambda v: (_KIND_ORDER.get(v.kind, 9), v.name))
-    return pb.StatusReply(
+    return to_message(
+        pb.StatusReply,
+        state,
+        state.cluster,
         node=plan.node if plan else "",
         series=plan.series if plan else "",
         emulated=plan.emulated if plan else False,
-        epoch=state.cluster.epoch,
         master=state.cluster.master or (plan.master if plan else ""),
-        role=state.cluster.role,
         master_why=state.cluster.why,
-        view_age_seconds=state.cluster.view_age_seconds,
-        paused=state.cluster.paused,
-        relay_processes=state.cluster.relay_processes,
-        relay_failures=state.cluster.relay_failures,
-        backend=state.backend,
         version=__version__,
         memcache_version=plan.memcache_version if plan else "",
         tier_state=state.tier.state,
-        tier_reasons=map(_escape_invalid_utf8, state.tier.reasons),
-        tiers=state.tiers,
+        tier_reasons=state.tier.reasons,
         units=[_status_unit_message(view, state) for view in views],
         planning=expects_units and not views,
-        halted_restarts=[pb.HaltedRestart(unit=unit, why=why) for unit, why in state.halted_restarts.items()],
-        waiting_restarts=[
-            pb.WaitingRestart(unit=unit, why=_escape_invalid_utf8(why))
-            for unit, why in state.waiting_restarts.items()
+        halted_restarts=[
+            to_message(pb.HaltedRestart, unit=unit, why=why) for unit, why in state.halted_restarts.items()
         ],
-        edit_note=_escape_invalid_utf8(state.edit_note),
+        waiting_restarts=[
+            to_message(pb.WaitingRestart, unit=unit, why=why) for unit, why in state.waiting_restarts.items()
+        ],
         pending_restarts=sorted(state.pending_restarts),
-        awaits_turn=state.awaits_turn,
         clients=_client_messages(state.endpoint, views, state.units_by_client_pid),
         hugepages=_hugepages_message(plan, state.hugepages),
-        problems=map(_escape_invalid_utf8, distinct_lines(state.problems)),
+        problems=distinct_lines(state.problems),
         problem_records=map(problem_message, state.problems),
-        notes=map(_escape_invalid_utf8, state.notes),
-        ignored_figures=map(_escape_invalid_utf8, state.snapshot.problems),
+        ignored_figures=state.snapshot.problems,
         dry_run=state.decisions.dry_run,
         last_decision=state.decisions.last,
         next_decision=state.decisions.next_possible,
-        gateway=state.gateway,
-        models=state.models,
         outages=[
             pb.Outage(model=each.model, status=each.failure, changed_nodes=each.changed_nodes, text=each.text)
             for each in state.outages
             if each.is_current
         ],
-        benefits=_benefit_messages(state.snapshot),
+        benefits=[to_message(pb.PoolBenefit, each, each.benefit) for each in benefit_reports(state.snapshot)],
         curve=_curve_message(state.snapshot.curve),
         endpoint_mode=state.endpoint.mode if state.endpoint else "",
-        saves_paused=state.saves_paused,
         started=state.started_unix_seconds,
         at=state.now_unix_seconds,
     )
@@ -372,17 +294,13 @@ def _client_messages(
         return []
     units = {view.pid: view.id for view in views if view.pid}
     return [
-        pb.EndpointClient(
+        to_message(
+            pb.EndpointClient,
+            client,
             pid=client.pid or None,
             process=units.get(client.pid, client.name),
             unit=units_by_pid.get(client.pid) or units.get(client.pid),
-            rank=client.rank,
-            kind=client.kind,
-            lookups=client.lookups,
-            lookup_hits=client.lookup_hits,
             loads=client.read_hits,
-            writes=client.writes,
-            connected=client.connected,
         )
         for client in endpoint.clients
         if client.joined or client.connected

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.cluster.coordination import HASH_SEED
 from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
-from kvtierd.cluster.peers.wire import MAX_TEXT_CHARS
+from kvtierd.cluster.peers.limits import to_line
 from kvtierd.daemon.memory_watch import MemoryWatch
 from kvtierd.emulator.memory import shm_dir_for
 from kvtierd.engines.monitor import EngineMonitor
@@ -277,7 +277,7 @@ class NodeSources:
             return spec.group
         if worker is None:
             return ""
-        return f"{worker.role} {worker.served_name or worker.model}"[:MAX_TEXT_CHARS]
+        return to_line(f"{worker.role} {worker.served_name or worker.model}")
 
     def _shm_directory(self) -> str:
         """Returns /dev/shm, or in emulation the emulator's own directory if that exists."""

@@ -14,7 +14,7 @@ from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.secrets.files import read_secret
 from kvtierd.base.tasks import spawn, suppress_and_log, survive_errors, wait_for_event
 from kvtierd.base.wording import join_names
-from kvtierd.cluster.peers.wire import MAX_ENGINES
+from kvtierd.cluster.peers.limits import MAX_ENGINES
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.drain import DRAIN_SECONDS, DrainResult, drain

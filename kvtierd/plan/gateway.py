@@ -21,6 +21,8 @@ __all__ = [
     "WorkerState",
 ]
 
+MAX_SERVED_NAME_CHARS = 256
+
 
 class GatewayContext(Record):
     """Everything a driver may use to launch the gateway. All paths are absolute.

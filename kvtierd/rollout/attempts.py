@@ -12,8 +12,8 @@ from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import CHANGES
 from kvtierd.base.tasks import Job, suppress_and_log
-from kvtierd.cluster.peers.events import sanitize_line
 from kvtierd.cluster.peers.facts import Attempt, NodeFacts, Replica
+from kvtierd.cluster.peers.limits import to_line
 from kvtierd.errors import StateError
 from kvtierd.node.restart_queue import RESTART_SECONDS
 from kvtierd.node.state import Node
@@ -421,7 +421,7 @@ class AttemptTracker:
                     view.id,
                     services,
                     view.serving,
-                    sanitize_line(spec.served_name),
+                    to_line(spec.served_name),
                     role,
                     has_process=view.pid is not None,
                     runs_old=self.record.get_or_empty(view.id).runs_old,

@@ -6,17 +6,13 @@ import collections
 import math
 from collections.abc import Iterable, Mapping, Sequence
 
+from kvtierd.base.messages import from_message
 from kvtierd.base.problems import Problem
-from kvtierd.cluster.peers.events import sanitize_line
-from kvtierd.cluster.peers.summary import problem_from_wire, problem_to_wire
-from kvtierd.cluster.peers.wire import MAX_CHANGED_NODES, MAX_MODELS
+from kvtierd.cluster.peers.wire import encode
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.observe.quantiles import quantile
-from kvtierd.traffic.causes import OUTAGE
 from kvtierd.traffic.counts import FAILURES, NO_MODEL, Responses
-
-MAX_NAME_CHARS = 256
 
 
 def model_rows(gateways: Mapping[str, Traffic], engines: Sequence[Traffic]) -> list[pb.ModelTraffic]:
@@ -103,35 +99,18 @@ def add_outage(
     is_current: bool,
 ) -> None:
     """Appends the outage of the model that is the problem's subject. peers.proto explains the fields."""
-    traffic.outages.add(
+    outage = encode(
+        Traffic.Outage,
         model=problem.subject,
         failure=failure,
         text=problem.text,
-        problem=problem_to_wire(problem),
+        problem=problem,
         changed_nodes=changed_nodes,
         change_age_seconds=change_age_seconds,
         is_current=is_current,
     )
+    traffic.outages.append(outage)
 
 
 def problem_of(outage: Traffic.Outage) -> Problem:
-    """Returns the outage's record. One that came without a record has its whole text as the message."""
-    if outage.HasField("problem"):
-        return problem_from_wire(outage.problem)
-    return OUTAGE(outage.text, subject=outage.model)
-
-
-def truncate_traffic(traffic: Traffic) -> Traffic:
-    """Sanitizes the message's texts and cuts the message to the sizes that ``validate_traffic`` accepts.
-
-    The message is changed in place and returned.
-    """
-    del traffic.models[MAX_MODELS:]
-    del traffic.outages[MAX_MODELS:]
-    for row in traffic.models:
-        row.model = sanitize_line(row.model)[:MAX_NAME_CHARS]
-    for outage in traffic.outages:
-        outage.model = sanitize_line(outage.model)[:MAX_NAME_CHARS]
-        outage.text = sanitize_line(outage.text)[: 4 * MAX_NAME_CHARS]
-        del outage.changed_nodes[MAX_CHANGED_NODES:]
-    return traffic
+    return from_message(Problem, outage.problem)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Iterable, Mapping
 
-from kvtierd.cluster.peers.wire import MAX_MODELS
+from kvtierd.cluster.peers.limits import MAX_MODELS
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.gateway.workers import WorkerReport
 from kvtierd.plan.engines.identity import short_hash

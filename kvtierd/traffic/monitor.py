@@ -10,7 +10,7 @@ from kvtierd.base.problems import Problem
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import TRAFFIC
 from kvtierd.base.tasks import Job, suppress_and_log, write_in_thread
-from kvtierd.cluster.peers.wire import MAX_BUCKETS, MAX_ENGINES, MAX_MODELS
+from kvtierd.cluster.peers.limits import MAX_BUCKETS, MAX_ENGINES, MAX_MODELS, fit
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.scraper import EngineScraper
@@ -31,7 +31,7 @@ from kvtierd.traffic.counts import (
     counter_increase,
     engine_responses,
 )
-from kvtierd.traffic.figures import add_outage, model_rows, problem_of, truncate_traffic
+from kvtierd.traffic.figures import add_outage, model_rows, problem_of
 from kvtierd.traffic.gateway_source import GatewayTraffic, can_replace, engines_by_model
 from kvtierd.traffic.outage import FORGET_SECONDS, OutageWatch, ServiceRecord
 from kvtierd.units.unit_state import UnitState
@@ -233,7 +233,7 @@ class TrafficMonitor:
         counted = engines_by_model(local.counted_reports(), local.routed or ())
         for row in figures.models:
             row.engines = counted[row.model].engines if row.model in counted else 0
-        local.traffic = truncate_traffic(figures) if instance is not None else None
+        local.traffic = fit(figures) if instance is not None else None
 
     def _record_lost_address(self, record: ServiceRecord, url: str, role: str) -> None:
         """Remembers a removed address if its model was in use. ``role`` is "" for a gateway."""
@@ -327,7 +327,7 @@ class TrafficMonitor:
                 change_age_seconds=max(0.0, unix_seconds() - lost.at_unix_seconds),
                 is_current=True,
             )
-        return truncate_traffic(traffic)
+        return fit(traffic)
 
     def gateway_figures(self) -> Traffic | None:
         """Returns the last minute's traffic and the outages of this node's gateway; ``None`` if none runs."""

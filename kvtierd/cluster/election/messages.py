@@ -3,7 +3,7 @@
 Every message carries the cluster name, the configuration digest and the sender. Messages may arrive late,
 duplicated or out of order; their handlers allow for that.
 
-The election and ``peers.wire`` build these classes with positional arguments, so the order of fields matters.
+The election builds these classes with positional arguments, so the order of fields matters.
 """
 
 from __future__ import annotations

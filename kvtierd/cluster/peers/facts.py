@@ -105,10 +105,7 @@ class WeightIds(NamedTuple):
 
 
 class EngineKeys(NamedTuple):
-    """The weights in an engine's keys; see peers.proto.
-
-    ``wire.facts_from_wire`` reads the fields by name, so each must be a string with the same name there.
-    """
+    """The weights in an engine's keys; see peers.proto."""
 
     unit: str
     running_v2: str = ""

@@ -20,22 +20,17 @@ from kvtierd.cluster.election.messages import AnyMessage
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.peers.events import events_from_wire
 from kvtierd.cluster.peers.facts import ClockOffset, NodeFacts, PoolDrain, ShutdownNotice
-from kvtierd.cluster.peers.forwarding import MAX_REPLY_BYTES, ForwardedCall, call_to_wire
+from kvtierd.cluster.peers.forwarding import MAX_REPLY_BYTES, ForwardedCall
+from kvtierd.cluster.peers.limits import accept, check_seconds, malformed_error
 from kvtierd.cluster.peers.logs import lines_from_wire
 from kvtierd.cluster.peers.refusals import RefusalCounter
+from kvtierd.cluster.peers.transport import KEEPALIVE_SECONDS, SENDER_KEY, channel_options
 from kvtierd.cluster.peers.wire import (
-    KEEPALIVE_SECONDS,
-    MAX_TEXT_CHARS,
-    SENDER_KEY,
-    channel_options,
+    accept_summary,
     election_from_wire,
     election_to_wire,
+    encode,
     facts_from_wire,
-    malformed_error,
-    validate_epoch,
-    validate_seconds,
-    validate_summary,
-    validate_text,
     view_from_wire,
 )
 from kvtierd.cluster.v1 import peers_pb2 as pb
@@ -46,6 +41,7 @@ MAX_ANSWERS = 16  # to one election message
 HEALTH_CHECK_SECONDS = 3600.0  # a call that fails later queues a new health check
 MAX_QUICK_FORWARDS = 3  # at once, so that they leave streams of the shared connection to an election
 Reply = TypeVar("Reply")
+Wire = TypeVar("Wire")
 # The replies that can carry a ``KvtierError``.
 FailableReply = (
     pb.TakeOverReply
@@ -204,7 +200,7 @@ class PeerLink:
         # Epochs begin at 1. A refusal leaves the field unset.
         if reply.epoch == 0:
             raise _error_from_reply(reply)
-        return self._parse_reply(lambda r: validate_epoch("epoch", r.epoch), reply)
+        return self._parse_reply(accept, reply).epoch
 
     async def prepare(self, under_epoch: int, seconds: float, timeout_seconds: float) -> None:
         """Asks the peer to start a standby MetaService, which may run for ``seconds``; returns when that answers.
@@ -235,14 +231,7 @@ class PeerLink:
 
         Raises the peer's ``ClusterError``.
         """
-        request = pb.DrainPoolRequest(
-            cluster=self._cluster,
-            sender=self._node,
-            step=step,
-            name=drain.name,
-            seconds=drain.seconds,
-            ranks=drain.ranks,
-        )
+        request = encode(pb.DrainPoolRequest, drain, cluster=self._cluster, sender=self._node, step=step)
         reply = await self._call("DrainPool", request, pb.DrainPoolReply, timeout_seconds)
         if reply.code:
             raise _error_from_reply(reply)
@@ -279,12 +268,13 @@ class PeerLink:
         ``add_bytes`` is the engine's new total with ``resize_unit``, and is ignored with ``remove_unit``. ``token``
         identifies a repeated request. Raises ``ClusterError`` if the call fails or the peer reports an error.
         """
-        request = pb.ChangeHoldersRequest(
+        request = encode(
+            pb.ChangeHoldersRequest,
             cluster=self._cluster,
             sender=self._node,
             epoch=under_epoch,
             token=token,
-            reason=reason[:MAX_TEXT_CHARS],
+            reason=reason,
             resize_unit=resize_unit,
         )
         if remove_unit:
@@ -294,7 +284,8 @@ class PeerLink:
         reply = await self._call("ChangeHolders", request, pb.ChangeHoldersReply, timeout_seconds)
         if reply.code:
             raise _error_from_reply(reply)
-        return self._parse_reply(lambda r: (validate_text("unit", r.unit), int(r.memory_bytes)), reply)
+        accept(reply)
+        return reply.unit, reply.memory_bytes
 
     async def fetch_events(self, last: int, after_id: int, timeout_seconds: float) -> list[Event]:
         """Returns the peer's newest events after ``after_id``, oldest first; at most ``last`` unless that is 0."""
@@ -311,8 +302,14 @@ class PeerLink:
 
         With ``follow`` there is no time limit: close the generator (``aclosing``) to disconnect.
         """
-        request = pb.PeerLogsRequest(
-            cluster=self._cluster, sender=self._node, unit=unit, lines=lines, follow=follow, batched=True
+        request = encode(
+            pb.PeerLogsRequest,
+            cluster=self._cluster,
+            sender=self._node,
+            unit=unit,
+            lines=lines,
+            follow=follow,
+            batched=True,
         )
         methods = await self._ensure_stub()
         call = methods.Logs(request, timeout=None if follow else timeout_seconds, metadata=self._metadata)
@@ -360,14 +357,14 @@ class PeerLink:
         self, methods: Any, call: ForwardedCall, timeout_seconds: float
     ) -> bytes | ClusterError:
         """Makes the call of ``forward`` with this stub, and joins the reply's pieces."""
-        request = call_to_wire(call, self._cluster, self._node)
+        request = encode(pb.PeerForwardRequest, call, cluster=self._cluster, sender=self._node)
         # The caller's timeout comes first. This one ends the work on the peer if the cancellation is lost.
         stream = methods.Forward(request, timeout=timeout_seconds + 1, metadata=self._metadata)
         reply = bytearray()
         try:
             async for piece in stream:
                 if piece.code:
-                    return self._parse_reply(_error_from_reply, piece)
+                    return _error_from_reply(piece)
                 reply += piece.data
                 if len(reply) > MAX_REPLY_BYTES:
                     raise malformed_error(f"a reply of more than {MAX_REPLY_BYTES} bytes")
@@ -502,7 +499,7 @@ class PeerLink:
                 code="cluster.unreachable",
             ) from None
 
-    def _parse_reply(self, read: Callable[[Any], Reply], wire: Any) -> Reply:
+    def _parse_reply(self, read: Callable[[Wire], Reply], wire: Wire) -> Reply:
         """Returns ``read(wire)``; a ``ClusterError`` is recorded as a malformed reply and raised again."""
         try:
             return read(wire)
@@ -604,13 +601,9 @@ _ERROR_PATTERNS: Sequence[tuple[str, str, str]] = (
 
 
 def _error_from_reply(reply: FailableReply) -> ClusterError:
-    """Returns the peer's error, by default as ``cluster.refused``. Raises ``cluster.malformed`` for invalid text."""
-    return ClusterError(
-        validate_text("problem", reply.problem),
-        why=validate_text("why", reply.why),
-        hint=validate_text("hint", reply.hint),
-        code=validate_text("code", reply.code or "cluster.refused"),
-    )
+    """Returns the peer's error, by default as ``cluster.refused``."""
+    accept(reply)
+    return ClusterError(reply.problem, why=reply.why, hint=reply.hint, code=reply.code or "cluster.refused")
 
 
 def body_of(reply: pb.RevisionReply) -> bytes:
@@ -638,9 +631,9 @@ def _offer_from_wire(wire: pb.View) -> OfferedView:
 def _heartbeat_reply_from_wire(wire: pb.HelloReply) -> HeartbeatReply:
     """Decodes a reply to a hello; the two clock times are validated and left out. Raises ``cluster.malformed``."""
     # Called only to validate: ``hello`` takes both times from the reply itself.
-    validate_seconds("received", wire.received_unix_seconds)
-    validate_seconds("sent", wire.sent_unix_seconds)
-    summary = validate_summary(wire.summary) if wire.HasField("summary") else None
+    check_seconds("received", wire.received_unix_seconds)
+    check_seconds("sent", wire.sent_unix_seconds)
+    summary = accept_summary(wire.summary) if wire.HasField("summary") else None
     return HeartbeatReply(facts_from_wire(wire.facts), _offer_from_wire(wire.view), summary)
 
 

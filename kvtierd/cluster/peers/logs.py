@@ -1,4 +1,4 @@
-"""Converts a unit's output to and from protobuf for peers, with size limits and validation."""
+"""Carries a unit's output to a peer, in batches of lines."""
 
 from __future__ import annotations
 
@@ -6,8 +6,7 @@ from collections.abc import AsyncGenerator, Iterable, Iterator
 from typing import Protocol
 
 from kvtierd.base.line_batches import group_lines
-from kvtierd.cluster.peers.events import sanitize_line
-from kvtierd.cluster.peers.wire import validate_text
+from kvtierd.cluster.peers.limits import accept, to_line
 from kvtierd.cluster.v1 import peers_pb2 as pb
 
 MAX_LINES = 10_000  # past lines of one call
@@ -24,11 +23,11 @@ class ReadLogs(Protocol):
 
 
 def lines_to_wire(lines: Iterable[str], *, batched: bool) -> Iterator[pb.PeerLogLine]:
-    """Yields the messages for these lines, which are without colours, escaped and cut to ``MAX_TEXT_CHARS``."""
-    for first, *further in group_lines(map(sanitize_line, lines), batched=batched):
+    """Yields the messages for these lines. They are cut first, since a batch is limited by its size."""
+    for first, *further in group_lines(map(to_line, lines), batched=batched):
         yield pb.PeerLogLine(text=first, further_lines=further)
 
 
 def lines_from_wire(wire: pb.PeerLogLine) -> list[str]:
-    """Returns the message's validated lines. Raises ``ClusterError`` (``cluster.malformed``)."""
-    return [validate_text("a line", line) for line in (wire.text, *wire.further_lines)]
+    accept(wire)
+    return [wire.text, *wire.further_lines]

@@ -21,8 +21,8 @@ from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import PeerLink, close_links
 from kvtierd.cluster.peers.refusals import RefusalCounter
 from kvtierd.cluster.peers.server import PeerServer, RpcHandlers
+from kvtierd.cluster.peers.transport import KEEPALIVE_SECONDS, LARGE_CLUSTER, LARGE_CLUSTER_KEEPALIVE_SECONDS
 from kvtierd.cluster.peers.view_stream import ViewStream
-from kvtierd.cluster.peers.wire import KEEPALIVE_SECONDS, LARGE_CLUSTER, LARGE_CLUSTER_KEEPALIVE_SECONDS
 from kvtierd.errors import ClusterError
 from kvtierd.settings import ClusterSettings
 

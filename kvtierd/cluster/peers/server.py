@@ -11,7 +11,7 @@ import contextlib
 import dataclasses
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import grpc
 import structlog
@@ -25,24 +25,20 @@ from kvtierd.cluster.certificates.tls import PeerTls
 from kvtierd.cluster.election.messages import AnyMessage, LeaseRefusal, VoteRefusalReason
 from kvtierd.cluster.peers.events import events_to_wire
 from kvtierd.cluster.peers.facts import NodeFacts, PoolDrain
-from kvtierd.cluster.peers.forwarding import ForwardedCall, call_from_wire, error_to_piece, reply_to_pieces
+from kvtierd.cluster.peers.forwarding import ForwardedCall, reply_to_pieces
 from kvtierd.cluster.peers.leader_cache import LeaderCache
-from kvtierd.cluster.peers.link import FailableReply, PeerLink
+from kvtierd.cluster.peers.limits import MAX_MESSAGE_BYTES, accept, malformed_error
+from kvtierd.cluster.peers.link import PeerLink
 from kvtierd.cluster.peers.logs import MAX_LINES, MAX_LOG_STREAMS, ReadLogs, lines_to_wire
 from kvtierd.cluster.peers.refusals import RefusalCounter
+from kvtierd.cluster.peers.transport import HEARTBEAT_SECONDS, SENDER_KEY, SERVER_OPTIONS, SERVICE
 from kvtierd.cluster.peers.wire import (
-    HEARTBEAT_SECONDS,
-    MAX_MESSAGE_BYTES,
-    SENDER_KEY,
-    SERVER_OPTIONS,
-    SERVICE,
+    decode,
     election_from_wire,
     election_to_wire,
+    error_to_wire,
     facts_from_wire,
     facts_to_wire,
-    validate_epoch,
-    validate_permit_seconds,
-    validate_text,
     view_from_wire,
     view_to_wire,
 )
@@ -59,7 +55,6 @@ BURST_CALLS = 200.0
 UNREAD_SECONDS = 2.0  # a call of which no message has come by then: too large, or cut off
 
 Context = grpc.aio.ServicerContext[Any, Any]
-_Reply = TypeVar("_Reply", bound=FailableReply)
 _log = structlog.get_logger(__name__)
 
 CHECK_INTERVAL_SECONDS = 5.0  # a node calls as soon as it is connected
@@ -274,7 +269,7 @@ class PeerServer(peers_pb2_grpc.PeersServicer):
             # Shielded: gRPC cancels this call when the peer gives up, but an epoch that is written must take effect.
             epoch = await run_shielded("taking over as master", self._handlers.take_over(peer, request.epoch))
         except KvtierError as error:
-            return _error_reply(pb.TakeOverReply, error)
+            return error_to_wire(pb.TakeOverReply, error)
         return pb.TakeOverReply(epoch=epoch)
 
     async def Prepare(self, request: pb.PrepareRequest, context: Context) -> pb.PrepareReply:  # noqa: N802
@@ -283,13 +278,15 @@ class PeerServer(peers_pb2_grpc.PeersServicer):
         if self._handlers.prepare is None:
             await self._refuse_call(context, peer, "no-prepare", "this node cannot become the master")
         try:
-            seconds = validate_permit_seconds("seconds", request.seconds)
+            seconds = accept(request).seconds
+            if not seconds:
+                raise malformed_error("a permit without a time")
         except ClusterError as error:
             await self._abort_with_error(context, peer, error)
         try:
             await self._handlers.prepare(peer, request.epoch, seconds)
         except KvtierError as error:
-            return _error_reply(pb.PrepareReply, error)
+            return error_to_wire(pb.PrepareReply, error)
         return pb.PrepareReply()
 
     async def SwitchoverStep(  # noqa: N802
@@ -302,7 +299,7 @@ class PeerServer(peers_pb2_grpc.PeersServicer):
         try:
             await self._handlers.switchover_step(peer, request.epoch, request.step, request.successor)
         except KvtierError as error:
-            return _error_reply(pb.SwitchoverStepReply, error)
+            return error_to_wire(pb.SwitchoverStepReply, error)
         return pb.SwitchoverStepReply()
 
     async def DrainPool(self, request: pb.DrainPoolRequest, context: Context) -> pb.DrainPoolReply:  # noqa: N802
@@ -310,11 +307,11 @@ class PeerServer(peers_pb2_grpc.PeersServicer):
         peer = await self._admit_caller(context, request.sender, request.cluster)
         if self._handlers.drain_pool is None:
             await self._refuse_call(context, peer, "no-drain", "this node has no clients to drain")
-        drain = PoolDrain(request.name, request.seconds, tuple(request.ranks))
         try:
+            drain = decode(PoolDrain, request)
             await self._handlers.drain_pool(request.step, drain)
         except KvtierError as error:
-            return _error_reply(pb.DrainPoolReply, error)
+            return error_to_wire(pb.DrainPoolReply, error)
         return pb.DrainPoolReply()
 
     async def Events(self, request: pb.PeerEventsRequest, context: Context) -> pb.PeerEventsReply:  # noqa: N802
@@ -332,7 +329,7 @@ class PeerServer(peers_pb2_grpc.PeersServicer):
                         return
                     await context.write(message)
         except KvtierError as error:
-            await context.write(_error_reply(pb.PeerLogLine, error))
+            await context.write(error_to_wire(pb.PeerLogLine, error))
 
     async def _stream_log_lines(self, request: pb.PeerLogsRequest) -> AsyncGenerator[pb.PeerLogLine]:
         """Yields messages with the unit's output lines, of which at most ``MAX_LINES`` are past ones.
@@ -347,7 +344,7 @@ class PeerServer(peers_pb2_grpc.PeersServicer):
                 hint="end one of them, or run kvtierctl logs there",
                 code="cluster.logs-busy",
             )
-        unit = validate_text("unit", request.unit)
+        unit = accept(request).unit
         output = self._handlers.logs(unit, min(request.lines, MAX_LINES), follow=request.follow)
         self._log_streams += 1
         try:
@@ -363,14 +360,11 @@ class PeerServer(peers_pb2_grpc.PeersServicer):
         peer = await self._admit_master(context, request.sender, request.cluster)
         if self._handlers.forward is None:
             await self._refuse_call(context, peer, "no-forwarding", "this node takes no commands from peers")
-        try:
-            call = call_from_wire(request)
-        except ClusterError as error:
-            await self._abort_with_error(context, peer, error)
+        call = decode(ForwardedCall, request)
         try:
             reply = await self._handlers.forward(peer, call)
         except KvtierError as error:
-            await context.write(error_to_piece(error))
+            await context.write(error_to_wire(pb.PeerForwardPiece, error))
             return
         for piece in reply_to_pieces(reply):
             await context.write(piece)
@@ -386,15 +380,7 @@ class PeerServer(peers_pb2_grpc.PeersServicer):
         if self._handlers.change_holders is None:
             await self._refuse_call(context, peer, "no-holders", "this node holds nothing of the pool")
         try:
-            change = HolderChange(
-                peer,
-                validate_epoch("epoch", request.epoch),
-                validate_text("token", request.token),
-                validate_text("reason", request.reason),
-                request.add_bytes,
-                validate_text("remove_unit", request.remove_unit),
-                validate_text("resize_unit", request.resize_unit),
-            )
+            change = decode(HolderChange, request, sender=peer)
         except ClusterError as error:
             await self._abort_with_error(context, peer, error)
         try:
@@ -403,7 +389,7 @@ class PeerServer(peers_pb2_grpc.PeersServicer):
                 "changing pool holders", self._handlers.change_holders(change)
             )
         except KvtierError as error:
-            return _error_reply(pb.ChangeHoldersReply, error)
+            return error_to_wire(pb.ChangeHoldersReply, error)
         return pb.ChangeHoldersReply(unit=unit, memory_bytes=memory_bytes)
 
     async def ReportWorkers(  # noqa: N802
@@ -458,7 +444,7 @@ class PeerServer(peers_pb2_grpc.PeersServicer):
                 raise ClusterError("that node takes no revisions", code="revision.unsupported")
             return pb.RevisionReply(body=await answer(self._handlers.revisions))
         except KvtierError as error:
-            return _error_reply(pb.RevisionReply, error)
+            return error_to_wire(pb.RevisionReply, error)
 
     async def WatchView(self, request: pb.WatchRequest, context: Context) -> None:  # noqa: N802
         """Streams the cached view at once, after each change and periodically.
@@ -600,11 +586,6 @@ class _PeerHealthServicer(health_async.HealthServicer):  # type: ignore[misc]  #
         """Streams the health status, and counts the caller as a successful handshake."""
         self._handshakes.record_call(context.peer())
         await super().Watch(request, context)
-
-
-def _error_reply(reply_type: type[_Reply], error: KvtierError) -> _Reply:
-    """Returns a reply that carries the error with its code and hint, so that the gRPC call itself succeeds."""
-    return reply_type(code=error.stable_code, problem=error.message, why=error.why, hint=error.hint)
 
 
 def _strip_port(address: str) -> str:

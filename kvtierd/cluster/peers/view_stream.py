@@ -16,7 +16,7 @@ from kvtierd.base.clock import boottime_seconds
 from kvtierd.base.tasks import wait_for_event
 from kvtierd.cluster.peers.leader_cache import LeaderCache
 from kvtierd.cluster.peers.link import OfferedView, PeerLink
-from kvtierd.cluster.peers.wire import SILENCE_SECONDS
+from kvtierd.cluster.peers.transport import SILENCE_SECONDS
 from kvtierd.errors import ClusterError
 
 STREAM_SECONDS = 600.0  # then it is reopened; every call has a deadline

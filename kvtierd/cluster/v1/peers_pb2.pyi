@@ -177,7 +177,7 @@ class WatchRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ...) -> None: ...
 
 class NodeFacts(_message.Message):
-    __slots__ = ("node", "version", "memcache_version", "hash_seed", "world_size", "protocol", "settings_digest", "role", "epoch", "master", "uptime_seconds", "endpoint_life", "survivors_missing", "clean_epoch", "memory", "ranks", "engines", "busy_groups", "engine_parts", "engine_keys", "part_runs", "shared_settings", "max_rank_bytes", "members_run", "meta_runs", "farewell", "incidents", "attempts", "why_crash_purges", "takes_turns", "disproved_attempts", "replicas", "linked_ranks", "follower_halts", "proofs", "ports", "placed_engines", "gateway_keys", "marks")
+    __slots__ = ("node", "version", "memcache_version", "hash_seed", "world_size", "protocol", "settings_digest", "role", "epoch", "master", "uptime_seconds", "endpoint_life", "survivors_missing", "clean_epoch", "memory", "ranks", "engines", "busy_groups", "engine_parts", "engine_keys", "part_runs", "shared_settings", "max_rank_bytes", "members_run", "meta_runs", "farewell", "incidents", "attempts", "why_crash_purges", "disproved_attempts", "replicas", "linked_ranks", "follower_halts", "proofs", "ports", "placed_engines", "gateway_keys", "marks")
     class SharedSettingsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -221,7 +221,6 @@ class NodeFacts(_message.Message):
     INCIDENTS_FIELD_NUMBER: _ClassVar[int]
     ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
     WHY_CRASH_PURGES_FIELD_NUMBER: _ClassVar[int]
-    TAKES_TURNS_FIELD_NUMBER: _ClassVar[int]
     DISPROVED_ATTEMPTS_FIELD_NUMBER: _ClassVar[int]
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     LINKED_RANKS_FIELD_NUMBER: _ClassVar[int]
@@ -260,7 +259,6 @@ class NodeFacts(_message.Message):
     incidents: _containers.RepeatedCompositeFieldContainer[Incident]
     attempts: _containers.RepeatedCompositeFieldContainer[Attempt]
     why_crash_purges: str
-    takes_turns: bool
     disproved_attempts: _containers.RepeatedScalarFieldContainer[str]
     replicas: _containers.RepeatedCompositeFieldContainer[Replica]
     linked_ranks: _containers.RepeatedScalarFieldContainer[int]
@@ -270,7 +268,7 @@ class NodeFacts(_message.Message):
     placed_engines: _containers.RepeatedCompositeFieldContainer[PlacedEngine]
     gateway_keys: KeyFacts
     marks: _containers.RepeatedCompositeFieldContainer[MaintenanceMark]
-    def __init__(self, node: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., hash_seed: _Optional[str] = ..., world_size: _Optional[int] = ..., protocol: _Optional[str] = ..., settings_digest: _Optional[str] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., endpoint_life: _Optional[str] = ..., survivors_missing: _Optional[int] = ..., clean_epoch: _Optional[int] = ..., memory: _Optional[_Union[HostMemory, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[OwnRank, _Mapping]]] = ..., engines: _Optional[_Iterable[_Union[EngineIdentity, _Mapping]]] = ..., busy_groups: _Optional[_Iterable[str]] = ..., engine_parts: _Optional[_Iterable[_Union[EnginePart, _Mapping]]] = ..., engine_keys: _Optional[_Iterable[_Union[EngineKeys, _Mapping]]] = ..., part_runs: _Optional[_Iterable[_Union[PartRun, _Mapping]]] = ..., shared_settings: _Optional[_Mapping[str, str]] = ..., max_rank_bytes: _Optional[int] = ..., members_run: _Optional[bool] = ..., meta_runs: _Optional[bool] = ..., farewell: _Optional[str] = ..., incidents: _Optional[_Iterable[_Union[Incident, _Mapping]]] = ..., attempts: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., why_crash_purges: _Optional[str] = ..., takes_turns: _Optional[bool] = ..., disproved_attempts: _Optional[_Iterable[str]] = ..., replicas: _Optional[_Iterable[_Union[Replica, _Mapping]]] = ..., linked_ranks: _Optional[_Iterable[int]] = ..., follower_halts: _Optional[_Mapping[str, str]] = ..., proofs: _Optional[_Iterable[_Union[ProofFacts, _Mapping]]] = ..., ports: _Optional[_Union[PortFacts, _Mapping]] = ..., placed_engines: _Optional[_Iterable[_Union[PlacedEngine, _Mapping]]] = ..., gateway_keys: _Optional[_Union[KeyFacts, _Mapping]] = ..., marks: _Optional[_Iterable[_Union[MaintenanceMark, _Mapping]]] = ...) -> None: ...
+    def __init__(self, node: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., hash_seed: _Optional[str] = ..., world_size: _Optional[int] = ..., protocol: _Optional[str] = ..., settings_digest: _Optional[str] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., endpoint_life: _Optional[str] = ..., survivors_missing: _Optional[int] = ..., clean_epoch: _Optional[int] = ..., memory: _Optional[_Union[HostMemory, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[OwnRank, _Mapping]]] = ..., engines: _Optional[_Iterable[_Union[EngineIdentity, _Mapping]]] = ..., busy_groups: _Optional[_Iterable[str]] = ..., engine_parts: _Optional[_Iterable[_Union[EnginePart, _Mapping]]] = ..., engine_keys: _Optional[_Iterable[_Union[EngineKeys, _Mapping]]] = ..., part_runs: _Optional[_Iterable[_Union[PartRun, _Mapping]]] = ..., shared_settings: _Optional[_Mapping[str, str]] = ..., max_rank_bytes: _Optional[int] = ..., members_run: _Optional[bool] = ..., meta_runs: _Optional[bool] = ..., farewell: _Optional[str] = ..., incidents: _Optional[_Iterable[_Union[Incident, _Mapping]]] = ..., attempts: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., why_crash_purges: _Optional[str] = ..., disproved_attempts: _Optional[_Iterable[str]] = ..., replicas: _Optional[_Iterable[_Union[Replica, _Mapping]]] = ..., linked_ranks: _Optional[_Iterable[int]] = ..., follower_halts: _Optional[_Mapping[str, str]] = ..., proofs: _Optional[_Iterable[_Union[ProofFacts, _Mapping]]] = ..., ports: _Optional[_Union[PortFacts, _Mapping]] = ..., placed_engines: _Optional[_Iterable[_Union[PlacedEngine, _Mapping]]] = ..., gateway_keys: _Optional[_Union[KeyFacts, _Mapping]] = ..., marks: _Optional[_Iterable[_Union[MaintenanceMark, _Mapping]]] = ...) -> None: ...
 
 class MaintenanceMark(_message.Message):
     __slots__ = ("node", "number", "is_out", "since_unix_seconds", "by", "reason", "models")
@@ -658,7 +656,7 @@ class HelloReply(_message.Message):
     def __init__(self, facts: _Optional[_Union[NodeFacts, _Mapping]] = ..., view: _Optional[_Union[View, _Mapping]] = ..., received_unix_seconds: _Optional[float] = ..., sent_unix_seconds: _Optional[float] = ..., summary: _Optional[_Union[NodeSummary, _Mapping]] = ...) -> None: ...
 
 class NodeSummary(_message.Message):
-    __slots__ = ("engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes", "tiers", "problems", "problem_lines", "notes", "stopped", "engines", "emulated", "gateway_traffic", "engine_traffic", "evictions")
+    __slots__ = ("engines_ready", "engines_planned", "pool_bytes", "planned_pool_bytes", "tiers", "problems", "notes", "stopped", "engines", "emulated", "gateway_traffic", "engine_traffic", "evictions")
     class Evictions(_message.Message):
         __slots__ = ("keys", "age_seconds", "last_seconds_ago", "has_ssd")
         KEYS_FIELD_NUMBER: _ClassVar[int]
@@ -732,7 +730,6 @@ class NodeSummary(_message.Message):
     PLANNED_POOL_BYTES_FIELD_NUMBER: _ClassVar[int]
     TIERS_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
-    PROBLEM_LINES_FIELD_NUMBER: _ClassVar[int]
     NOTES_FIELD_NUMBER: _ClassVar[int]
     STOPPED_FIELD_NUMBER: _ClassVar[int]
     ENGINES_FIELD_NUMBER: _ClassVar[int]
@@ -746,7 +743,6 @@ class NodeSummary(_message.Message):
     planned_pool_bytes: int
     tiers: _containers.RepeatedCompositeFieldContainer[NodeSummary.TierCounts]
     problems: _containers.RepeatedCompositeFieldContainer[NodeSummary.Problem]
-    problem_lines: _containers.RepeatedScalarFieldContainer[str]
     notes: _containers.RepeatedScalarFieldContainer[str]
     stopped: bool
     engines: _containers.RepeatedCompositeFieldContainer[NodeSummary.RunningEngine]
@@ -754,7 +750,7 @@ class NodeSummary(_message.Message):
     gateway_traffic: Traffic
     engine_traffic: Traffic
     evictions: NodeSummary.Evictions
-    def __init__(self, engines_ready: _Optional[int] = ..., engines_planned: _Optional[int] = ..., pool_bytes: _Optional[int] = ..., planned_pool_bytes: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[NodeSummary.TierCounts, _Mapping]]] = ..., problems: _Optional[_Iterable[_Union[NodeSummary.Problem, _Mapping]]] = ..., problem_lines: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., stopped: _Optional[bool] = ..., engines: _Optional[_Iterable[_Union[NodeSummary.RunningEngine, _Mapping]]] = ..., emulated: _Optional[bool] = ..., gateway_traffic: _Optional[_Union[Traffic, _Mapping]] = ..., engine_traffic: _Optional[_Union[Traffic, _Mapping]] = ..., evictions: _Optional[_Union[NodeSummary.Evictions, _Mapping]] = ...) -> None: ...
+    def __init__(self, engines_ready: _Optional[int] = ..., engines_planned: _Optional[int] = ..., pool_bytes: _Optional[int] = ..., planned_pool_bytes: _Optional[int] = ..., tiers: _Optional[_Iterable[_Union[NodeSummary.TierCounts, _Mapping]]] = ..., problems: _Optional[_Iterable[_Union[NodeSummary.Problem, _Mapping]]] = ..., notes: _Optional[_Iterable[str]] = ..., stopped: _Optional[bool] = ..., engines: _Optional[_Iterable[_Union[NodeSummary.RunningEngine, _Mapping]]] = ..., emulated: _Optional[bool] = ..., gateway_traffic: _Optional[_Union[Traffic, _Mapping]] = ..., engine_traffic: _Optional[_Union[Traffic, _Mapping]] = ..., evictions: _Optional[_Union[NodeSummary.Evictions, _Mapping]] = ...) -> None: ...
 
 class TakeOverRequest(_message.Message):
     __slots__ = ("cluster", "sender", "epoch")

@@ -27,7 +27,7 @@ POLL_SECONDS = 0.01
 MIN_WAIT_SECONDS = 1.0  # for the new master, even if the handover has used up the time
 EVENTS_SECONDS = 3.0  # for the new master's events
 PREPARE_SECONDS = 40.0  # for the start of the target's MetaService
-# At most ``cluster.peers.wire.MAX_PERMIT_SECONDS``, or the target refuses the request.
+# Within the limit in ``cluster.peers.limits``, or the target refuses the request.
 PERMIT_SECONDS = 60.0  # how long the target of a switchover may run its MetaService before it is the master
 
 

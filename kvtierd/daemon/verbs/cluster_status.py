@@ -6,10 +6,11 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from kvtierd import __version__
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
+from kvtierd.base.messages import from_message, to_message
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job
-from kvtierd.cluster.peers.summary import add_problems, problems_of, to_short_line
-from kvtierd.cluster.peers.wire import MAX_ENGINES, MAX_MESSAGE_BYTES, MAX_MODELS, MAX_PROBLEMS
+from kvtierd.cluster.peers.limits import MAX_MESSAGE_BYTES, MAX_PROBLEMS, fit
+from kvtierd.cluster.peers.wire import encode
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary, Traffic
 from kvtierd.control.handlers import verb
 from kvtierd.control.v1 import control_pb2 as pb
@@ -108,7 +109,8 @@ class ClusterStatusVerbs:
             if engine.l3_detached or engine.registered is False or has_never_joined:
                 running.discard(engine.unit)
         providers = self._provider_bytes()
-        summary = NodeSummary(
+        summary = to_message(
+            NodeSummary,
             engines_ready=len(engines & ready),
             engines_planned=len(engines),
             pool_bytes=sum(size_bytes for unit, size_bytes in providers.items() if unit in running),
@@ -116,18 +118,17 @@ class ClusterStatusVerbs:
             tiers=[_tier_counts(tier) for tier in state.tiers],
             notes=_bound_notes(self._status.table.change_notes()),
             stopped=self._node.is_stopped,
-            engines=self.running_engines()[:MAX_ENGINES],
+            engines=self.running_engines(),
             emulated=state.plan is not None and state.plan.emulated,
             gateway_traffic=self._status.traffic.gateway_figures(),
             engine_traffic=self._status.traffic.engine_figures(),
+            evictions=pool_evictions(observed),
+            problems=_bound_problems([*state.problems, *self._differences.present_problems()]),
         )
-        if (evictions := pool_evictions(observed)) is not None:
-            summary.evictions.CopyFrom(NodeSummary.Evictions(**evictions._asdict()))
         for missing in self._differences.missing_entries():
             summary.engines_planned += 1
-            if len(summary.engine_traffic.models) < MAX_MODELS:
-                summary.engine_traffic.models.add(model=missing.served_name, engines=1)
-        add_problems(summary, _bound_problems([*state.problems, *self._differences.present_problems()]))
+            summary.engine_traffic.models.add(model=missing.served_name, engines=1)
+        fit(summary)
         while summary.engines and summary.ByteSize() > MAX_SUMMARY_BYTES:
             summary.engines.pop()
         return summary
@@ -145,15 +146,13 @@ class ClusterStatusVerbs:
             if setup is None:
                 continue
             contents = self._contents_of_run(view)
-            engine = NodeSummary.RunningEngine(
+            engine = encode(
+                NodeSummary.RunningEngine,
+                setup,
                 unit=planned.id,
-                model=to_short_line(setup.model),
-                role=setup.role,
-                weights=to_short_line(setup.weights),
                 weights_digest=loaded.get(planned.id) or contents.weights,
-                image=to_short_line(setup.image),
                 # podman writes no prefix.
-                image_digest=to_short_line(contents.image.removeprefix("sha256:")),
+                image_digest=contents.image.removeprefix("sha256:"),
                 options=_options_for_peers(setup, planned.setup),
             )
             engines.append(engine)
@@ -182,7 +181,7 @@ def _options_for_peers(running: EngineSetup, planned: EngineSetup | None) -> dic
     """Returns the digests of a run's options. A stored one stays here if the plan hides that option's value."""
     planned_options = planned.options if planned is not None else {}
     return {
-        to_short_line(name): HIDDEN_VALUE if planned_options.get(name) == HIDDEN_VALUE else digest
+        name: HIDDEN_VALUE if planned_options.get(name) == HIDDEN_VALUE else digest
         for name, digest in running.options.items()
     }
 
@@ -198,8 +197,8 @@ def _bound_problems(problems: Sequence[Problem]) -> list[Problem]:
 
 
 def _bound_notes(notes: Sequence[str]) -> list[str]:
-    """Returns at most ``MAX_PROBLEMS`` short lines. If some are left out, the last counts them."""
-    lines = [to_short_line(note) for note in notes]
+    """Returns at most ``MAX_PROBLEMS``. If some are left out, the last counts them."""
+    lines = list(notes)
     if len(lines) > MAX_PROBLEMS:
         more = len(lines) - MAX_PROBLEMS + 1
         lines[-more:] = [f"{more} more notes; kvtierctl status there lists them"]
@@ -237,7 +236,9 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary]) -> 
             node.pool_bytes = summary.pool_bytes
             node.planned_pool_bytes = summary.planned_pool_bytes
             node.state = "problems" if summary.problems else "ok"
-            node.problem_records.extend(map(problem_message, problems_of(summary)))
+            node.problem_records.extend(
+                map(problem_message, [from_message(Problem, each) for each in summary.problems])
+            )
             node.notes.extend(summary.notes)
             node.stopped = summary.stopped
             answers[peer.name] = summary

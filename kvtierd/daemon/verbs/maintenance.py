@@ -15,6 +15,7 @@ from kvtierd.base.state_formats import MAINTENANCE
 from kvtierd.base.tasks import survive_errors, write_in_thread
 from kvtierd.base.wording import join_names
 from kvtierd.cluster.peers.facts import NodeFacts
+from kvtierd.cluster.peers.limits import to_line
 from kvtierd.cluster.peers.marks import (
     MAX_HOSTS_OUT,
     MAX_MARK_CHARS,
@@ -24,7 +25,6 @@ from kvtierd.cluster.peers.marks import (
     merge_marks,
     next_mark_number,
 )
-from kvtierd.cluster.peers.summary import to_short_line
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError
@@ -227,4 +227,4 @@ def _serving_models(facts: NodeFacts) -> Iterator[ServedModel]:
 
 
 def _cut(text: str) -> str:
-    return to_short_line(text)[:MAX_MARK_CHARS]
+    return to_line(text, MAX_MARK_CHARS)

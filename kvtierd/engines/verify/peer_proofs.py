@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvtierd.cluster.peers.facts import ProofFacts
-from kvtierd.cluster.peers.wire import HEARTBEAT_SECONDS
+from kvtierd.cluster.peers.transport import HEARTBEAT_SECONDS
 from kvtierd.engines.verify.guard_orders import digest_of_key
 from kvtierd.node.state import Node
 from kvtierd.node.stores.hit_proofs import ProofRecord

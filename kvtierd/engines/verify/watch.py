@@ -19,8 +19,8 @@ from kvtierd.base.foreign import describe_exception
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job
 from kvtierd.base.wording import unit_name
-from kvtierd.cluster.peers.events import sanitize_line
 from kvtierd.cluster.peers.facts import ProofFacts
+from kvtierd.cluster.peers.limits import to_line
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.verify import prover
 from kvtierd.engines.verify.asking import Asker
@@ -200,7 +200,7 @@ class HitProofWatch:
             return
         elif why := self._why_wait(spec.id):
             if record.is_pending:
-                node.proofs.update(spec.id, verdict=ProofVerdict.WAITING, detail=sanitize_line(why))
+                node.proofs.update(spec.id, verdict=ProofVerdict.WAITING, detail=to_line(why))
         else:
             if not node.proofs.why_unproved(spec.id):  # that problem stays until a proof succeeds
                 node.proofs.update(spec.id, verdict=ProofVerdict.RUNNING, detail="")
@@ -318,7 +318,7 @@ class HitProofWatch:
     def _record(self, spec: UnitSpec, finding: ProofFinding) -> None:
         node = self._node
         was_unproved = bool(node.proofs.why_unproved(spec.id))
-        finding = finding._replace(detail=sanitize_line(finding.detail))  # it may quote the engine
+        finding = finding._replace(detail=to_line(finding.detail))  # it may quote the engine
         record = add_finding(node.proofs.records[spec.id], finding, self._protection_of(spec))
         node.proofs.records[spec.id] = record.model_copy(update={"at_unix_seconds": unix_seconds()})
         if record.is_wrong:

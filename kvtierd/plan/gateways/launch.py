@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import posixpath
+import unicodedata
 from collections.abc import Sequence
 
 from kvtierd.base.foreign import describe_exception
 from kvtierd.plan.engines.launch import PlannedEngine
-from kvtierd.plan.gateway import GatewayContext, GatewayLaunch
+from kvtierd.plan.gateway import MAX_SERVED_NAME_CHARS, GatewayContext, GatewayLaunch
 from kvtierd.plan.gateways.models import ServedModels, plan_served_models
 from kvtierd.plan.model import (
     LOCAL_TLS,
@@ -206,6 +207,7 @@ def _plan_workers(
             excluded[unit_id] = why
             continue
         del excluded[unit_id]
+        _check_served_name(node, engine.name, name)
         if engine.api_key_file and not settings.api_key_file:
             node.remarks.refuse(
                 "gateway.engine-key",
@@ -290,3 +292,21 @@ def _resolve_gateway_model(node: NodeContext, settings: GatewaySettings, served:
         else:  # other nodes may have engines that these settings lack
             node.remarks.note("gateway.model", message)
     return settings.model
+
+
+def _check_served_name(node: NodeContext, engine: str, name: str) -> None:
+    """Refuses a name that other nodes and the figures of traffic would know only in another spelling."""
+    odd_char = next((char for char in name if not char.isprintable()), None)
+    if odd_char is not None:
+        fault = (
+            f"has the character U+{ord(odd_char):04X} ({unicodedata.name(odd_char, 'a control character')})"
+        )
+    elif len(name) > MAX_SERVED_NAME_CHARS:
+        fault = f"has more than {MAX_SERVED_NAME_CHARS} characters"
+    else:
+        return
+    node.remarks.refuse(
+        "gateway.served-name",
+        f"the served name {name[:80]!r} of engine {engine} {fault}, so the gateway could not route by it",
+        'write another one, as in args.served-model-name = "NAME"',
+    )

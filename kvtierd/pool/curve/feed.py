@@ -8,7 +8,7 @@ import structlog
 
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job, survive_errors
-from kvtierd.cluster.peers.wire import malformed_error, validate_seconds
+from kvtierd.cluster.peers.limits import check_seconds, malformed_error
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.endpoint.access_log import RING_BYTES, AccessLogReader
 from kvtierd.errors import ClusterError
@@ -84,7 +84,7 @@ class CurveFeed:
             raise malformed_error(f"a sampling level of {request.level}")
         now = monotonic_seconds()
         accesses = [
-            KeyAccess(now - validate_seconds("age", a.age_seconds), a.kind, a.key, a.amount)
+            KeyAccess(now - check_seconds("age", a.age_seconds), a.kind, a.key, a.amount)
             for a in request.accesses
         ]
         # A level from an earlier master or sample must not lower this one's rate.

@@ -19,7 +19,6 @@ from kvtierd.cluster.coordinators.lease import LeaseCoordinator
 from kvtierd.cluster.coordinators.successor import MAX_ELECTABLE_WAIT_SECONDS
 from kvtierd.cluster.election.config import MAX_LEASE_SECONDS
 from kvtierd.cluster.leadership import FOREVER, ClusterView, LeadershipState
-from kvtierd.cluster.peers.events import sanitize_line
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.node.state import Node
@@ -549,9 +548,7 @@ class Mastership:
                 tier_state=action.tier_state,
                 tier_progress=controller.view.progress if controller is not None else "",
                 tier_reason=self._why_pool_not_joinable(action.tier_state),
-                endpoint_problems=tuple(
-                    sanitize_line(problem.text) for problem in self._pool.endpoint_problems()
-                ),
+                endpoint_problems=tuple(problem.text for problem in self._pool.endpoint_problems()),
                 saves_paused=self._pool.saves_paused,
                 lease_seconds=planned_lease_seconds(self._node.settings, plan.memcache_version),
                 keeps_unfinished_saves=self._pool.keeps_unfinished_saves,
@@ -561,18 +558,18 @@ class Mastership:
         )
 
     def _why_pool_not_joinable(self, published_state: str) -> str:
-        """Returns the one-line reason to publish with the pool's state; "" if the pool is joinable."""
+        """Returns the reason to publish with the pool's state; "" if the pool is joinable."""
         controller = self._pool.controller
         if controller is None or published_state == "joinable":
             return ""
         if self._meta_crash_reason is not None and controller.view.state == "down":
             what = "has crashed" if published_state == "down" else "has only just started after a crash"
-            return sanitize_line(f"the MetaService {what}: {self._meta_crash_reason}")
+            return f"the MetaService {what}: {self._meta_crash_reason}"
         meta = self._node.view(META_ID)
         is_stopped = meta is not None and meta.state is UnitState.STOPPED
         if controller.view.state != published_state and not is_stopped:
             return "the MetaService has only just started"  # the controller's reasons are older
-        return sanitize_line("; ".join(controller.view.reasons))
+        return "; ".join(controller.view.reasons)
 
     def _report_problem(self, text: str) -> None:
         """Adds an error event unless ``text`` repeats the last problem. An empty text clears the problem."""

@@ -7,7 +7,7 @@ from kvtierd.cluster.coordination import Coordination
 from kvtierd.cluster.leadership import ClusterView
 from kvtierd.cluster.membership import CONTACT_SECONDS, Membership
 from kvtierd.cluster.peers.facts import ShutdownNotice
-from kvtierd.cluster.peers.wire import SILENCE_SECONDS
+from kvtierd.cluster.peers.transport import SILENCE_SECONDS
 from kvtierd.settings import Settings
 from tests.support.mocks import mock_of
 from tests.unit.cluster.peer_lab import Lab, running

@@ -6,7 +6,7 @@ import pytest
 
 from kvtierd.base.events import Event
 from kvtierd.cluster.peers.events import MAX_EVENTS, events_from_wire, events_to_wire
-from kvtierd.cluster.peers.wire import MAX_MESSAGE_BYTES, MAX_TEXT_CHARS
+from kvtierd.cluster.peers.limits import MAX_MESSAGE_BYTES, MAX_TEXT_CHARS
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
 

@@ -22,8 +22,9 @@ from kvtierd.cluster.leadership import ClusterView, LeadershipState
 from kvtierd.cluster.peers import server as module
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.forwarding import MAX_REPLY_BYTES, ForwardedCall
+from kvtierd.cluster.peers.limits import MAX_MESSAGE_BYTES
 from kvtierd.cluster.peers.network import PeerNetwork
-from kvtierd.cluster.peers.wire import MAX_MESSAGE_BYTES, election_to_wire
+from kvtierd.cluster.peers.wire import election_to_wire
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.errors import ClusterError, UnitError

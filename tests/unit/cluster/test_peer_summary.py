@@ -1,53 +1,36 @@
-"""The problems in a node's summary."""
+"""The problems and evictions in a node's summary."""
 
 import pytest
 
+from kvtierd.base.messages import from_message
 from kvtierd.base.problems import Problem
-from kvtierd.cluster.peers.summary import add_problems, problems_of
-from kvtierd.cluster.peers.wire import MAX_PROBLEMS, PROBLEM_TEXTS, validate_summary
+from kvtierd.cluster.peers.wire import accept_summary, encode
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
 from kvtierd.control.v1.control_pb2 import PeersReply
 from kvtierd.daemon.verbs.cluster_status import cluster_message
 from kvtierd.errors import ClusterError
 
 
-def sent(*problems):
-    summary = NodeSummary()
-    add_problems(summary, problems)
-    return validate_summary(NodeSummary.FromString(summary.SerializeToString()))
+def send(problem):
+    sent = encode(NodeSummary, problems=[problem]).SerializeToString()
+    (received,) = accept_summary(NodeSummary.FromString(sent)).problems
+    return from_message(Problem, received)
 
 
-def test_a_problem_goes_as_a_record_and_as_a_line():
+def test_a_problem_goes_as_a_record():
     problem = Problem("pool.down", "it is down", "a crash", "start it", "kvtier-meta", "n1", True)
-    summary = sent(problem)
-    assert problems_of(summary) == [problem]
-    assert summary.problem_lines == ["it is down: a crash; start it"]
+    assert send(problem) == problem
 
 
-def test_a_line_of_the_previous_release_becomes_a_record():
-    received = NodeSummary.FromString(b"\x32\x0ait is down")  # field 6
-    assert problems_of(validate_summary(received)) == [Problem("cluster.peer-problem", "it is down")]
-
-
-def test_any_text_is_made_acceptable():
+def test_each_text_of_a_problem_becomes_a_short_line():
     text = "two\nlines \x1b[31m\ud800" + "x" * 5000
-    (problem,) = problems_of(sent(Problem(*[text] * 6)))
-    assert {len(getattr(problem, name)) for name in PROBLEM_TEXTS} == {500}
-
-
-@pytest.mark.parametrize(
-    "problems", [*([{name: "\x1b[2J"}] for name in PROBLEM_TEXTS), [{"code": "a"}] * (MAX_PROBLEMS + 1)]
-)
-def test_unprintable_or_too_many_records_are_refused(problems):
-    with pytest.raises(ClusterError) as raised:
-        validate_summary(NodeSummary(problems=problems))
-    assert raised.value.stable_code == "cluster.malformed"
+    assert send(Problem(*[text] * 6)) == Problem(*[("two\\nlines \\ud800".ljust(499, "x") + "…")] * 6)
 
 
 @pytest.mark.parametrize("field", ["age_seconds", "last_seconds_ago"])
 def test_an_impossible_time_of_evictions_is_refused(field):
     with pytest.raises(ClusterError):
-        validate_summary(NodeSummary(evictions={field: float("nan")}))
+        accept_summary(NodeSummary(evictions={field: float("nan")}))
 
 
 def test_a_follower_tells_the_evictions_of_the_master():

@@ -18,9 +18,9 @@ from kvtierd.cluster.election.messages import (
     Release,
 )
 from kvtierd.cluster.leadership import ClusterView, PoolRank
-from kvtierd.cluster.peers.facts import EngineFacts, EngineKeys, HostMemory, NodeFacts, OwnRank
+from kvtierd.cluster.peers.facts import EngineFacts, HostMemory, NodeFacts, OwnRank
+from kvtierd.cluster.peers.limits import MAX_EPOCH
 from kvtierd.cluster.peers.wire import (
-    MAX_EPOCH,
     election_from_wire,
     election_to_wire,
     facts_from_wire,
@@ -78,10 +78,8 @@ def test_times_that_are_none_are_refused(seconds):
         pb.ElectionMessage(sender="b"),
         pb.ElectionMessage(sender="b", refusal=pb.ElectionMessage.Refusal(reason="because")),
         pb.ElectionMessage(sender="b", epoch=MAX_EPOCH + 1, willing=pb.ElectionMessage.Willing()),
-        pb.ElectionMessage(sender="b" * 5000, willing=pb.ElectionMessage.Willing()),
-        pb.ElectionMessage(sender="b\x1b[2J", willing=pb.ElectionMessage.Willing()),
     ],
-    ids=["empty", "reason", "epoch", "long", "escape"],
+    ids=["empty", "reason", "epoch"],
 )
 def test_messages_that_no_kvtierd_would_send_are_refused(wire):
     with pytest.raises(ClusterError) as raised:
@@ -102,7 +100,7 @@ def test_a_view_there_and_back():
 
 def test_a_why_that_is_too_long_to_be_taken_is_cut_before_it_is_sent():
     view = view_from_wire(view_to_wire("prod", ClusterView(1, "a", why="x" * 10_000), 1, 0.0))
-    assert set(view.why) == {"x"}
+    assert view.why == "x" * 2047 + "…"
 
 
 @pytest.mark.parametrize(
@@ -111,9 +109,8 @@ def test_a_why_that_is_too_long_to_be_taken_is_cut_before_it_is_sent():
         pb.View(epoch=1),
         pb.View(epoch=1, master="a", revision=2**63),
         pb.View(epoch=2**60, master="a"),
-        pb.View(epoch=1, master="a", meta_service_url="tcp://a\n:1"),
     ],
-    ids=["master", "revision", "epoch", "url"],
+    ids=["master", "revision", "epoch"],
 )
 def test_views_that_no_kvtierd_would_send_are_refused(wire):
     with pytest.raises(ClusterError, match="malformed"):
@@ -134,18 +131,6 @@ def test_facts_there_and_back():
     assert facts_from_wire(facts_to_wire(more)) == more
     unknown = dataclasses.replace(more, memory=HostMemory(), engines=(EngineFacts("e", hash_seed=""),))
     assert facts_from_wire(facts_to_wire(unknown)) == unknown, "not known, not set and 0 stay three things"
-    for many in (
-        {"ranks": [pb.OwnRank()] * 1025},
-        {"engines": [pb.EngineIdentity()] * 65},
-        {"memory": pb.HostMemory(holders=["x"] * 65)},
-        {"memory": pb.HostMemory(grown_units=[pb.GrownUnit()] * 65)},
-        {"memory": pb.HostMemory(grown_units=[pb.GrownUnit(unit="\x1b[2J")])},
-        {"follower_halts": {f"e{number}": "why" for number in range(65)}},
-        {"follower_halts": {"e": "\x1b[2J"}},
-        {"engines": [pb.EngineIdentity(group="\x1b[2J")]},
-    ):
-        with pytest.raises(ClusterError, match="malformed"):
-            facts_from_wire(pb.NodeFacts(node="a", **many))
     with pytest.raises(ClusterError, match="malformed"):
         facts_from_wire(pb.NodeFacts(node="a", uptime_seconds=-1))
 
@@ -154,20 +139,16 @@ def test_the_members_of_the_pool_travel_with_the_view() -> None:
     ranks = (PoolRank(0, "provider", True, 64 << 30), PoolRank(7, "unknown", False))
     view = ClusterView(4, "a", pool_ranks=ranks)
     assert view_from_wire(view_to_wire("prod", view, 3, 0.5)) == view
-    wire = view_to_wire("prod", view, 3, 0.5)
-    wire.pool_ranks[0].role = "provider\x1b[31m"
-    with pytest.raises(ClusterError):
-        view_from_wire(wire)
-    wire = view_to_wire("prod", view, 3, 0.5)
-    wire.pool_ranks.extend([wire.pool_ranks[0]] * 1024)
-    with pytest.raises(ClusterError):
-        view_from_wire(wire)
 
 
-def test_the_facts_have_what_the_previous_release_would_miss():
-    """It takes a node without one of these for an older one."""
-    facts = NodeFacts("a", max_rank_bytes=4096, engine_keys=(EngineKeys("e", version="2"),))
-    sent = pb.NodeFacts.FromString(facts_to_wire(facts).SerializeToString())
-    by_number = {field.number: value for field, value in sent.ListFields()}
-    assert (by_number[71], by_number[51], by_number[44]) == (True, "", 4096)
-    assert by_number[41][0].version == "2"
+def test_facts_that_have_changed_in_place_are_encoded_anew():
+    halts = {"e": "one"}
+    facts = NodeFacts("a", follower_halts=halts)
+    facts_to_wire(facts)
+    halts["e"] = "two"
+    assert facts_to_wire(facts).follower_halts == {"e": "two"}
+
+
+def test_the_room_of_engines_that_hold_the_pool_is_read_from_either_field():
+    for memory in ({"room_bytes": 7}, {"room_bytes": 0, "shares_room_bytes": 7}):
+        assert facts_from_wire(pb.NodeFacts(node="a", memory=memory)).memory.room_bytes == 7

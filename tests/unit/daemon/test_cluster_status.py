@@ -8,8 +8,9 @@ import pytest
 from kvtierd.base.problems import Problem
 from kvtierd.cluster.peers import heartbeat
 from kvtierd.cluster.peers.leader_cache import LeaderCache
+from kvtierd.cluster.peers.limits import MAX_PROBLEMS
 from kvtierd.cluster.peers.link import HeartbeatReply, PeerLink
-from kvtierd.cluster.peers.wire import MAX_PROBLEMS, validate_summary
+from kvtierd.cluster.peers.wire import accept_summary
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
 from kvtierd.daemon.verbs import cluster_status
 from kvtierd.observe.snapshot import EngineSnapshot
@@ -50,7 +51,7 @@ def test_any_problems_make_a_summary_that_peers_accept(tmp_path, count, last):
     problems = [Problem("a.b", f"{text}{n}", text, text, text, text) for n in range(count)]
     summary = verbs_of(make_node(tmp_path), problems).summary()
     assert summary.ByteSize() <= cluster_status.MAX_SUMMARY_BYTES
-    assert len(validate_summary(summary).problems) == MAX_PROBLEMS
+    assert len(accept_summary(summary).problems) == MAX_PROBLEMS
     assert summary.problems[-1].message.startswith(last)
 
 
@@ -71,7 +72,7 @@ async def test_only_sound_summaries_count(tmp_path):
     lab = Lab(tmp_path, "abcde", mode="static")
     async with running(lab, *"abcd"):
         summary = lab["b"].network.handlers.summary = mock.Mock(return_value=NodeSummary(engines_ready=2))
-        lab["d"].network.handlers.summary = lambda: NodeSummary(problem_lines=["\x1b[2J"])
+        lab["d"].network.handlers.summary = lambda: NodeSummary(evictions={"age_seconds": -1})
         network = lab["a"].network
         assert all([await network.reach(name, 10) for name in "bcd"])
         summary.assert_not_called()

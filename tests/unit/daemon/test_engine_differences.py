@@ -3,7 +3,8 @@
 import pytest
 
 from kvtierd.cluster.peers.facts import EngineKeys
-from kvtierd.cluster.peers.wire import MAX_MESSAGE_BYTES, validate_summary
+from kvtierd.cluster.peers.limits import MAX_MESSAGE_BYTES
+from kvtierd.cluster.peers.wire import accept_summary
 from kvtierd.daemon.engine_differences import engine_differences
 from kvtierd.plan.engines.replica_setup import engine_setup
 from kvtierd.rollout.records import RolloutRecord
@@ -29,7 +30,7 @@ def summary_of(tmp_path):
         history = RolloutRecord()
         history.get_or_add(spec.id).good = Revision.model_construct(contents=Contents(image=image_id))
         history.get_or_add(spec.id).good_instance = node.view(spec.id).instance
-        return validate_summary(
+        return accept_summary(
             verbs_of(node, history=history, keys=[EngineKeys(spec.id, loaded_v2=loaded)]).summary()
         )
 

@@ -140,6 +140,20 @@ def test_keys():
     assert talk.generation.bearer_file == talk.flush["L1"][0].bearer_file == "/key"
 
 
+@pytest.mark.parametrize(
+    ("name", "fault"),
+    [
+        ("通义\u3000千问", "U+3000 (IDEOGRAPHIC SPACE)"),
+        ("qwen\t3", "U+0009 (a control character)"),
+        ("q" * 257, "more than 256 characters"),
+    ],
+)
+def test_a_served_name_that_peers_would_spell_otherwise_is_refused(name, fault):
+    (refusal,) = planned({}, {"args": {"served-model-name": name}}).refusals
+    assert (refusal.code, fault in refusal.message) == ("gateway.served-name", True)
+    assert not planned({}, {"args": {"served-model-name": "通义 千问"}}).refusals
+
+
 def test_a_taken_port_is_refused():
     inventory = host(HOST, ports_in_use=(PortOwner(port=8080, address="127.0.0.1", pid=7),))
     assert codes(planned({}, inventory=inventory).refusals) == ["port.taken"]

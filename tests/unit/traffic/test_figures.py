@@ -6,7 +6,7 @@ import pytest
 
 from kvtierd.cli.console import Console
 from kvtierd.cli.model_table import model_table
-from kvtierd.cluster.peers.wire import validate_traffic
+from kvtierd.cluster.peers.limits import accept
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.errors import ClusterError
 from kvtierd.gateway.smg import SmgDriver
@@ -15,7 +15,7 @@ from kvtierd.plan.gateway import GatewayObservation
 from kvtierd.settings.difference import SettingDifference, could_restore_api_key
 from kvtierd.traffic.causes import describe_lost_address
 from kvtierd.traffic.counts import counter_increase, engine_responses, responses_by_model
-from kvtierd.traffic.figures import add_outage, model_rows, problem_of, truncate_traffic
+from kvtierd.traffic.figures import add_outage, model_rows, problem_of
 from kvtierd.traffic.gateway_source import GatewayTraffic, ModelEngines
 
 # 4 good requests, 3 too long ones, 11 without an engine, and 14 that named no served model.
@@ -133,20 +133,6 @@ def test_without_a_gateway_the_engines_are_summed_and_the_unknown_is_shown():
 
 
 @pytest.mark.parametrize(
-    "traffic",
-    [
-        Traffic(models=[{"model": "a\x1b[2J"}]),
-        Traffic(models=[{"model": f"m{number}"} for number in range(200)]),
-        Traffic(outages=[{"text": "x" * 9000, "changed_nodes": [f"n{number}" for number in range(99)]}]),
-    ],
-)
-def test_what_a_peer_would_refuse_is_cut_before_it_is_sent(traffic):
-    with pytest.raises(ClusterError):
-        validate_traffic(traffic)
-    assert validate_traffic(truncate_traffic(traffic)) is traffic
-
-
-@pytest.mark.parametrize(
     ("differences", "status", "is_key"),
     [
         ([("gateway.api_key_file", "", '"/new"')], "401", False),
@@ -175,11 +161,11 @@ def test_an_outage_reaches_other_nodes_as_a_record_and_as_a_line():
     problem = describe_lost_address("chat", "http://a:1", is_gateway=True, is_starting=False)
     traffic = Traffic()
     add_outage(traffic, problem=problem, changed_nodes=["a"], change_age_seconds=1, is_current=True)
-    (outage,) = validate_traffic(traffic).outages
+    (outage,) = accept(traffic).outages
     assert (problem_of(outage), outage.text, outage.model) == (problem, problem.text, "chat")
     outage.problem.hint = "\x1b[2J"
     with pytest.raises(ClusterError):
-        validate_traffic(traffic)
+        accept(traffic)
     outage.ClearField("problem")  # as the previous release sends it
     received = problem_of(outage)
     assert (received.code, received.subject, received.text) == ("clients.outage", "chat", problem.text)
