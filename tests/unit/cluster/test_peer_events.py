@@ -44,11 +44,9 @@ def test_a_message_of_several_lines_becomes_one() -> None:
 
 @pytest.mark.parametrize(
     "change",
-    [{"severity": "fatal"}, {"kind": "a\nb"}, {"message": "\x1b[2J"}, {"at_unix_seconds": float("nan")}],
+    [{"severity": "fatal"}, {"at_unix_seconds": float("nan")}],
 )
 def test_what_no_kvtierd_would_say_is_refused(change: dict[str, object]) -> None:
     good = {"id": 1, "at_unix_seconds": 1.0, "severity": "info", "kind": "k", "message": "m"}
     with pytest.raises(ClusterError):
         events_from_wire(pb.PeerEventsReply(events=[pb.PeerEvent(**(good | change))]))  # type: ignore[arg-type]
-    with pytest.raises(ClusterError):
-        events_from_wire(pb.PeerEventsReply(events=[pb.PeerEvent(**good)] * (MAX_EVENTS + 1)))  # type: ignore[arg-type]

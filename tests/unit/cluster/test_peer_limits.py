@@ -96,7 +96,7 @@ def test_an_engines_key_is_passed_on_whole():
 def test_each_limit_is_of_a_field_that_exists():
     for message, limits in LIMITS.items():
         descriptor = pb.DESCRIPTOR.pool.FindMessageTypeByName(f"{pb.DESCRIPTOR.package}.{message}")
-        assert limits.keys() <= descriptor.fields_by_name.keys()
+        assert limits.keys() <= set(descriptor.fields_by_name)
 
 
 def list_lost_fields(record_class, descriptor):

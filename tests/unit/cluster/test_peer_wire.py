@@ -30,6 +30,7 @@ from kvtierd.cluster.peers.wire import (
 )
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import ClusterError
+from kvtierd.plan.shares import EngineShare
 
 NAMES = st.text("abc-1", max_size=8)
 NUMBERS = st.integers(0, 2**63)
@@ -150,5 +151,7 @@ def test_facts_that_have_changed_in_place_are_encoded_anew():
 
 
 def test_the_room_of_engines_that_hold_the_pool_is_read_from_either_field():
+    facts = NodeFacts("a", memory=HostMemory(room_bytes=7, shares=(EngineShare("e", 2, 8, 4, 16, 32, 2),)))
+    assert facts_from_wire(facts_to_wire(facts)) == facts
     for memory in ({"room_bytes": 7}, {"room_bytes": 0, "shares_room_bytes": 7}):
         assert facts_from_wire(pb.NodeFacts(node="a", memory=memory)).memory.room_bytes == 7

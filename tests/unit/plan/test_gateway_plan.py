@@ -149,9 +149,9 @@ def test_keys():
     ],
 )
 def test_a_served_name_that_peers_would_spell_otherwise_is_refused(name, fault):
-    (refusal,) = planned({}, {"args": {"served-model-name": name}}).refusals
+    (refusal,) = planned({}, serving("/x", name), kind=NamingDriver).refusals
     assert (refusal.code, fault in refusal.message) == ("gateway.served-name", True)
-    assert not planned({}, {"args": {"served-model-name": "通义 千问"}}).refusals
+    assert not planned({}, serving("/x", "通义 千问"), kind=NamingDriver).refusals
 
 
 def test_a_taken_port_is_refused():

@@ -4,8 +4,6 @@ import dataclasses
 
 import pytest
 
-from kvtierd.cluster.peers.facts import HostMemory, NodeFacts
-from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
 from kvtierd.observe.curve import PoolCurve
 from kvtierd.observe.snapshot import HostSnapshot
 from kvtierd.plan.shares import EngineShare
@@ -97,9 +95,3 @@ def test_a_host_that_is_short_gets_back_the_largest_addition():
     alone, plain = host(share("x", 40)), host(share("x"), share("y"))
     assert plan_engine_shrink(alone, [alone]) == Advise(InOrder("policy reset"))
     assert plan_engine_shrink(plain, [plain]) is None
-
-
-def test_a_master_of_an_earlier_release_is_offered_no_room_for_a_holder():
-    facts = NodeFacts("a", memory=HostMemory(room_bytes=GIB, shares=(share("x"),)))
-    wire = facts_to_wire(facts)
-    assert (wire.memory.room_bytes, facts_from_wire(wire)) == (0, facts)

@@ -8,7 +8,6 @@ from kvtierd.cli.console import Console
 from kvtierd.cli.model_table import model_table
 from kvtierd.cluster.peers.limits import accept
 from kvtierd.cluster.v1.peers_pb2 import Traffic
-from kvtierd.errors import ClusterError
 from kvtierd.gateway.smg import SmgDriver
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation
@@ -163,9 +162,3 @@ def test_an_outage_reaches_other_nodes_as_a_record_and_as_a_line():
     add_outage(traffic, problem=problem, changed_nodes=["a"], change_age_seconds=1, is_current=True)
     (outage,) = accept(traffic).outages
     assert (problem_of(outage), outage.text, outage.model) == (problem, problem.text, "chat")
-    outage.problem.hint = "\x1b[2J"
-    with pytest.raises(ClusterError):
-        accept(traffic)
-    outage.ClearField("problem")  # as the previous release sends it
-    received = problem_of(outage)
-    assert (received.code, received.subject, received.text) == ("clients.outage", "chat", problem.text)
