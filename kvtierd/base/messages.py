@@ -36,7 +36,8 @@ def _collect_fields(descriptor: Any, records: tuple[object, ...], given: Mapping
     writers = _find_writers(descriptor)
     values = dict(given)
     for record in records:
-        for name in _list_shared_names(descriptor, type(record)):
+        record_class: type = type(record)
+        for name in _list_shared_names(descriptor, record_class):
             if name not in values:
                 values[name] = getattr(record, name)
     return {name: writers[name](value) for name, value in values.items() if value is not None}
@@ -95,7 +96,8 @@ def from_message(kind: type[R], message: Message, **given: Any) -> R:
     Raises:
         ValueError: A value is none of its enum or ``Literal``, or the record refuses it.
     """
-    readers = _find_readers(message.DESCRIPTOR, kind)
+    record_class: type = kind
+    readers = _find_readers(message.DESCRIPTOR, record_class)
     return kind(**{name: read(message) for name, read in readers.items() if name not in given}, **given)
 
 
@@ -128,7 +130,7 @@ def _make_converter(hint: Any) -> _Convert:
     if origin is Literal:
         return functools.partial(_check_choice, arguments)
     if issubclass(hint, enum.Enum):
-        return hint
+        return typing.cast("_Convert", hint)
     if issubclass(hint, str | bytes | int | float | Message):
         return _keep
     return functools.partial(from_message, hint)

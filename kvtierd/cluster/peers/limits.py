@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeVar
 
-from google.protobuf.descriptor import Descriptor, FieldDescriptor
+from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from kvtierd.base.messages import is_map
@@ -183,7 +183,7 @@ def _apply_limits(message: Message, max_chars: int, *, is_received: bool) -> Non
 
 
 @functools.cache
-def _list_rules(descriptor: Descriptor, max_chars: int, *, is_received: bool) -> list[Callable[[Any], None]]:
+def _list_rules(descriptor: Any, max_chars: int, *, is_received: bool) -> list[Callable[[Any], None]]:
     """Returns a function for each field that has a limit."""
     limits = LIMITS.get(descriptor.full_name.removeprefix(f"{descriptor.file.package}."), {})
     rules: list[Callable[[Any], None]] = []

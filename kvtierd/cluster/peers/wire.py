@@ -107,7 +107,7 @@ def view_to_wire(cluster: str, view: ClusterView | None, revision: int, age_seco
     return wire
 
 
-@functools.lru_cache(maxsize=1)
+@functools.lru_cache(maxsize=2)
 def _encode_view(view: ClusterView) -> pb.View:
     return encode(pb.View, view)
 
@@ -127,26 +127,24 @@ def _decode_view(data: bytes) -> ClusterView:
     return decode(ClusterView, pb.View.FromString(data))
 
 
-class _FactsEncoder:
-    """Remembers the last facts, which cannot be hashed."""
-
-    def __init__(self) -> None:
-        self._last: tuple[NodeFacts, pb.NodeFacts] | None = None
-
-    def __call__(self, facts: NodeFacts) -> pb.NodeFacts:
-        lasting = dataclasses.replace(facts, uptime_seconds=0.0, memory=None)
-        if self._last is None or self._last[0] != lasting:
-            placed_engines = _limit_placements(facts.placed_engines)
-            encoded = encode(pb.NodeFacts, lasting, placed_engines=placed_engines)
-            # A copy, since the caller may change a table of these facts later.
-            self._last = (copy.deepcopy(lasting), encoded)
-        memory = None if facts.memory is None else encode(pb.HostMemory, facts.memory)
-        wire = pb.NodeFacts(uptime_seconds=facts.uptime_seconds, memory=memory)
-        wire.MergeFrom(self._last[1])
-        return wire
+_last_facts: Final[dict[str, tuple[NodeFacts, pb.NodeFacts]]] = {}  # by node, since facts cannot be hashed
 
 
-facts_to_wire: Final = _FactsEncoder()
+def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
+    memory = None if facts.memory is None else encode(pb.HostMemory, facts.memory)
+    wire = pb.NodeFacts(uptime_seconds=facts.uptime_seconds, memory=memory)
+    wire.MergeFrom(_encode_lasting_facts(dataclasses.replace(facts, uptime_seconds=0.0, memory=None)))
+    return wire
+
+
+def _encode_lasting_facts(facts: NodeFacts) -> pb.NodeFacts:
+    last = _last_facts.get(facts.node)
+    if last is not None and last[0] == facts:
+        return last[1]
+    wire = encode(pb.NodeFacts, facts, placed_engines=_limit_placements(facts.placed_engines))
+    # A copy, since the caller may change a table of these facts later.
+    _last_facts[facts.node] = (copy.deepcopy(facts), wire)
+    return wire
 
 
 def _limit_placements(engines: Sequence[PlacedEngine]) -> list[PlacedEngine]:
