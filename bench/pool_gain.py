@@ -22,9 +22,9 @@ from kvtierd_refengine.model import PRESETS
 from bench.report import Row, exit_with_verdict, print_table
 from kvtierd.base.wording import EMULATED_NOTICE
 from kvtierd.cli.progress import ProgressLine
-from kvtierd.workload.load.measure import RequestRecord
-from kvtierd.workload.load.prompts import filler_text
-from kvtierd.workload.report.plots import RunData, timeline_plot
+from kvtierd.tools.load.measure import RequestRecord
+from kvtierd.tools.load.prompts import filler_text
+from kvtierd.tools.report.plots import RunData, timeline_plot
 from tests.support.gateway_clients import Answer, ask, errors
 from tests.support.gateway_lab import GatewayNode
 

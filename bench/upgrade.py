@@ -29,7 +29,7 @@ PHASE_SECONDS = 30.0
 # Open loop: a slow answer does not make the next question late.
 CLIENT = """
     import json, pathlib, sys, threading, time
-    from kvtierd.workload.stream import complete
+    from kvtierd.tools.load.stream import complete
     samples, failures, lock = [], [], threading.Lock()
     def ask(number):
         began = time.time()

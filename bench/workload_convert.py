@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 
 from bench.report import Row, report_and_exit
-from kvtierd.workload.dataset.sample import write_sample
+from kvtierd.tools.dataset.sample import write_sample
 
 RECORDS = 830  # ten times these are 200 MB
 ROUNDS = 3

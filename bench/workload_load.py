@@ -23,13 +23,13 @@ import uvloop
 
 from bench.environments import CACHE, PYTHON
 from bench.report import Row, report_and_exit
+from kvtierd.tools.load.client import Dialect, OpenAiClient
+from kvtierd.tools.load.measure import percentiles
+from kvtierd.tools.load.origin import parse_origin
+from kvtierd.tools.load.runner import TICK_SECONDS, LoadSettings
+from kvtierd.tools.load.start import RunRequest, run_load
+from kvtierd.tools.load.target import address_target
 from kvtierd.workload.demo import free_ports
-from kvtierd.workload.load.client import Dialect, OpenAiClient
-from kvtierd.workload.load.measure import percentiles
-from kvtierd.workload.load.origin import parse_origin
-from kvtierd.workload.load.runner import TICK_SECONDS, LoadSettings
-from kvtierd.workload.load.start import RunRequest, run_load
-from kvtierd.workload.load.target import address_target
 
 STREAMS, TOKENS, GAP_SECONDS = 1000, 400, 0.04
 EXACT_STREAMS, EXACT_REQUESTS, EXACT_TOKENS, EXACT_GAP_SECONDS = 200, 4000, 20, 0.05

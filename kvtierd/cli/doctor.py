@@ -76,6 +76,7 @@ def doctor(
     from kvtierd.doctor.registry import all_checks, select_checks
     from kvtierd.doctor.run import run_checks
     from kvtierd.plugins import load_plugins
+    from kvtierd.tools.shell.pasted_command import find_broken_continuations, normalize_command_words
 
     plugins = load_plugins()
     checks = select_checks(all_checks(plugins), only or ())
@@ -86,7 +87,8 @@ def doctor(
         # The default settings and the daemon belong to this host, so they are not used with another --root.
         settings_file=file if is_explicit or (root == Path("/") and file.exists()) else None,
         confs=tuple(conf or ()),
-        engine_argv=tuple(engine or ()),
+        engine_argv=normalize_command_words(engine or ()),
+        engine_faults=find_broken_continuations(engine or ()),
         daemon=_fetch_daemon_report(settings) if root == Path("/") else None,
     )
     examined = asyncio.run(run_checks(context, checks))

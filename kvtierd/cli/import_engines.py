@@ -16,10 +16,10 @@ from kvtierd.cli.plan import InventoryOption
 from kvtierd.errors import KvtierError
 
 if TYPE_CHECKING:
-    from kvtierd.importing.differences import Difference
-    from kvtierd.importing.engine import EngineTable
-    from kvtierd.importing.found_engine import FoundEngine, StartsEngine
-    from kvtierd.importing.importer import ImportResult
+    from kvtierd.tools.importing.differences import Difference
+    from kvtierd.tools.importing.engine import EngineTable
+    from kvtierd.tools.importing.found_engine import FoundEngine, StartsEngine
+    from kvtierd.tools.importing.importer import ImportResult
 
 DEFAULT_OUTPUT = Path("/etc/kvtierd/conf.d/imported.toml")
 MAX_SHOWN_CHARS = 100
@@ -112,13 +112,13 @@ def _find_and_convert_engines(
     ``files``.
     """
     from kvtierd.command_lines.imported import EngineCommand
-    from kvtierd.importing.host_addresses import find_recorded_addresses, read_own_addresses
-    from kvtierd.importing.importer import import_engines as convert
-    from kvtierd.importing.rights import check_safe_to_probe
-    from kvtierd.importing.script_arguments import arguments_error, split_arguments
-    from kvtierd.importing.scripts import find_engines_in_files
     from kvtierd.node.planning.inputs import inventory_of_this_host, read_inventory
     from kvtierd.plugins import load_plugins
+    from kvtierd.tools.importing.host_addresses import find_recorded_addresses, read_own_addresses
+    from kvtierd.tools.importing.importer import import_engines as convert
+    from kvtierd.tools.importing.rights import check_safe_to_probe
+    from kvtierd.tools.importing.script_arguments import arguments_error, split_arguments
+    from kvtierd.tools.importing.scripts import find_engines_in_files
 
     if script_arguments and not files:
         raise arguments_error("no script is named")
@@ -166,14 +166,14 @@ def _find_running_engines(
     """
     from kvtierd.doctor.processes import read_processes
     from kvtierd.host.view import HostView
-    from kvtierd.importing.processes import (
+    from kvtierd.settings.model import PathsSettings
+    from kvtierd.tools.importing.processes import (
         CLIENTS,
         describe_running_routers,
         find_running_engines,
         read_running_meta_conf,
         with_possible_holders,
     )
-    from kvtierd.settings.model import PathsSettings
     from kvtierd.units.ownership.owned_pids import owned_pids
 
     view = HostView()
@@ -200,9 +200,9 @@ def _write_settings_and_secrets(output: Path, text: str, result: ImportResult) -
     Overwrites nothing: raises ``KvtierError`` if a file exists or cannot be written.
     """
     from kvtierd.base.accounts import SETTINGS_FILE_MODE, new_settings_owner
-    from kvtierd.importing.rights import has_private_source as is_private
     from kvtierd.settings.sources import DROP_IN_DIRECTORY
     from kvtierd.settings.toml_text import format_settings_toml
+    from kvtierd.tools.importing.rights import has_private_source as is_private
 
     files: dict[Path, tuple[str, int, tuple[int, int] | None]] = {}  # path -> content, mode, owner
     for engine in result.engines:
@@ -253,8 +253,8 @@ def _choose_secrets_owner(engine: EngineTable) -> tuple[int, int] | None:
 
     Appends to ``engine.remarks`` if the operator has to change the owner.
     """
-    from kvtierd.importing.meta import container_user_of
-    from kvtierd.importing.rights import find_engine_account
+    from kvtierd.tools.importing.meta import container_user_of
+    from kvtierd.tools.importing.rights import find_engine_account
 
     inside = container_user_of(engine.table)
     if os.geteuid() == 0:
@@ -306,7 +306,7 @@ def _report_lines(result: ImportResult, written: Sequence[str]) -> Iterator[str]
 
 
 def _next_step_lines(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
-    from kvtierd.importing.importer import is_pool_user
+    from kvtierd.tools.importing.importer import is_pool_user
 
     if result.has_npus and result.plan.refusals:
         yield "Next: correct what is REFUSED, and leave the old engine running until then."

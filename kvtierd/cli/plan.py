@@ -26,11 +26,11 @@ from kvtierd.errors import HostError, SettingsError, StateError
 from kvtierd.quantities import format_duration, format_size
 
 if TYPE_CHECKING:
-    from kvtierd.plain.contents import ScriptDirectory
     from kvtierd.plan.inventory import Inventory
     from kvtierd.plan.model import NodePlan, PortUse, Refusal, SsdPlan
     from kvtierd.plugins import PluginSet
     from kvtierd.settings import Settings
+    from kvtierd.tools.plain.contents import ScriptDirectory
 
 InventoryOption = Annotated[
     Path | None,
@@ -95,7 +95,7 @@ def plan(
         raise
     plugins = load_plugins()
     if scripts is not None:
-        from kvtierd.plain.export import export_scripts
+        from kvtierd.tools.plain.export import export_scripts
 
         recorded = _read_recorded_inventory(inventory, loaded) if inventory else None
         written = export_scripts(loaded, plugins, scripts, recorded, node)

@@ -78,7 +78,7 @@ def _attribute_problems(driver: EngineDriver) -> list[str]:
 
 
 def _print_plugin_table(rows: list[dict[str, Any]]) -> None:
-    from kvtierd.workload.report.table import align_columns
+    from kvtierd.tools.report.table import align_columns
 
     table = [("DRIVER", "ENGINE", "VERSIONS", "KNOWS", "PORT", "PLUGIN", "STATE")]
     for row in rows:

@@ -1,1 +1,1 @@
-"""Parses command lines as people write them: engines, ``docker run`` and shell words. Runs nothing."""
+"""Parses command lines as people write them: engines, ``docker run`` and unit files. Runs nothing."""

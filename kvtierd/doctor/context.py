@@ -12,7 +12,6 @@ from typing import Any
 
 from kvtierd.base.tasks import suppress_and_log
 from kvtierd.checks import COMMAND_SECONDS, CheckContext, Daemon
-from kvtierd.command_lines.pasted_command import find_broken_continuations, normalize_command_words
 from kvtierd.control.client import ControlClient
 from kvtierd.control.messages import message_dict
 from kvtierd.doctor.recorded_commands import DirectoryRunner
@@ -54,6 +53,7 @@ def build_context(
     settings_file: Path | None = None,
     confs: tuple[Path, ...] = (),
     engine_argv: tuple[str, ...] = (),
+    engine_faults: tuple[str, ...] = (),
     daemon: Daemon | None = None,
     now_unix: float | None = None,
     machine: str | None = None,
@@ -66,7 +66,7 @@ def build_context(
         plugins: The engine drivers, for the plan.
         root: Where the host's ``/`` is; a recorded host has the output of its commands in ``ROOT/.commands``.
         settings_file: A file on this machine; ``None``: check without settings.
-        confs, engine_argv, daemon: As in ``CheckContext``.
+        confs, engine_argv, engine_faults, daemon: As in ``CheckContext``.
         now_unix: The time; default: now.
         machine: The architecture; default: as the root says.
     """
@@ -88,7 +88,7 @@ def build_context(
                 npu_smi_timeout_seconds=COMMAND_SECONDS,
                 python_timeout_seconds=COMMAND_SECONDS,
             )
-        given = option_values(normalize_command_words(engine_argv), EngineProfile())
+        given = option_values(engine_argv, EngineProfile())
         words = [(name, value) for name, values in given for value in values]
         return await inventory_of_this_host(
             settings, plugins, view=view, command_seconds=COMMAND_SECONDS, further_words=words
@@ -127,8 +127,8 @@ def build_context(
         settings_file=settings_file,
         settings_problems=problems,
         confs=confs,
-        engine_argv=normalize_command_words(engine_argv),
-        engine_faults=find_broken_continuations(engine_argv),
+        engine_argv=engine_argv,
+        engine_faults=engine_faults,
         daemon=daemon,
         plan=None if settings is None else load_plan,
         now_unix=time.time() if now_unix is None else now_unix,

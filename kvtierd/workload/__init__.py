@@ -1,1 +1,1 @@
-"""Workload tools: datasets, load generation, reports, pool sizing, tier verification and the demo."""
+"""The demo and the proof of a handover, which send requests to running nodes."""

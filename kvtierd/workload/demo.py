@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Literal, Self
 
 from kvtierd.base.events import NO_PLAN_EVENT
+from kvtierd.base.signals import ignore_stop_signals
 from kvtierd.base.wording import state_sentence
 from kvtierd.control.client import CALL_SECONDS, ControlClient
 from kvtierd.control.v1 import control_pb2 as pb
@@ -33,7 +34,6 @@ from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.systemd.backend import SystemdBackend
 from kvtierd.workload.orphans import OrphanReaper
 from kvtierd.workload.port_claims import PortClaims
-from kvtierd.workload.signals import ignore_stop_signals
 
 ENGINE = "ref"
 READY_SECONDS = 60.0  # without any progress

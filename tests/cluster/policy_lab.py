@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 
 from kvtierd.errors import KvtierError
-from kvtierd.workload.stream import Completion
+from kvtierd.tools.load.stream import Completion
 from tests.support.nodes import RealNode
 
 # As an operator in a hurry would have it: what takes minutes by default takes seconds, one rule after the other.

@@ -9,7 +9,7 @@ import shutil
 import pytest
 
 from kvtierd.emulator.memory import cleanup
-from kvtierd.workload.stream import complete
+from kvtierd.tools.load.stream import complete
 from tests.support.cluster_lab import STATIC, Cluster, hits
 from tests.support.demo_node import kvtierctl
 from tests.support.mentions import InOrder

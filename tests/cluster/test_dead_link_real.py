@@ -7,7 +7,7 @@ import time
 import pytest
 
 from kvtierd.emulator import DEVICE_MEMORY_START
-from kvtierd.workload.stream import complete
+from kvtierd.tools.load.stream import complete
 from tests.support.card_links import link_down
 from tests.support.cluster_lab import ENGINE, STATIC, Cluster
 from tests.support.demo_node import endpoint_status, kvtierctl

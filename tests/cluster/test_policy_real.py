@@ -13,7 +13,7 @@ from typing import Any
 import psutil
 import pytest
 
-from kvtierd.workload.stream import Completion, complete
+from kvtierd.tools.load.stream import Completion, complete
 from tests.cluster.policy_lab import POLICY, Traffic, policy_events
 from tests.support.cluster_lab import ENGINE, STATIC, Cluster
 from tests.support.demo_node import kvtierctl

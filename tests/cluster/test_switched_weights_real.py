@@ -5,7 +5,7 @@ import contextlib
 import pytest
 
 from kvtierd.errors import KvtierError
-from kvtierd.workload.stream import complete
+from kvtierd.tools.load.stream import complete
 from tests.e2e.model_files import write_model
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until

@@ -10,7 +10,7 @@ import threading
 import pytest
 
 from kvtierd.errors import KvtierError
-from kvtierd.workload.stream import complete
+from kvtierd.tools.load.stream import complete
 from tests.support.demo_node import kvtierctl
 from tests.support.gateway_lab import TINY
 from tests.support.mentions import Mentions

@@ -36,12 +36,12 @@ from kvtierd.revisions.model import History, HistoryRow
 from kvtierd.rollout.good_settings import GoodSettings, SettingsHistory
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import load_and_copy
+from kvtierd.tools.compare.sequence import ComparisonResult
+from kvtierd.tools.load.stream import Completion
+from kvtierd.tools.report.plots import RenderedPlot
+from kvtierd.tools.report.write import Report
 from kvtierd.trial.report import TrialReport, TrialStep
 from kvtierd.trial.starting import TrialUnitError
-from kvtierd.workload.compare.sequence import ComparisonResult
-from kvtierd.workload.report.plots import RenderedPlot
-from kvtierd.workload.report.write import Report
-from kvtierd.workload.stream import Completion
 from tests.compat.fake_daemon import fake_daemon, filled
 from tests.compat.json_fields import json_fields
 from tests.compat.settings_keys import LEAST
@@ -314,15 +314,15 @@ def _send_load(directory: Path, note: Note) -> None:
     load = ("--dataset", asked, "--model", "fake", "--max-tokens", 4, "--concurrency", 2)
     server = FakeOpenAi(ttft=0.05, fault="429", every=2)
     server.after = 3
-    never_late = mock.patch("kvtierd.workload.load.runner.LATE_SECONDS", 60)  # a busy machine adds a note
+    never_late = mock.patch("kvtierd.tools.load.runner.LATE_SECONDS", 60)  # a busy machine adds a note
     with serving(server) as url, never_late:
         note("bench run", "--url", url, "--engine-kind", "vllm", *load, "--output", directory / "run")
     done = ComparisonResult({"no-cache": [directory / "run"], "prefix-cache": [directory / "run"]})
     drawn = mock.Mock(return_value=RenderedPlot("plot", "", b"", ""))  # drawing takes seconds
     plots = dict.fromkeys(("distribution_plot", "timeline_plot", "comparison_plot"), drawn)
     with (
-        mock.patch.multiple("kvtierd.workload.report.write", **plots),
-        mock.patch("kvtierd.workload.compare.sequence.compare", return_value=done),
+        mock.patch.multiple("kvtierd.tools.report.write", **plots),
+        mock.patch("kvtierd.tools.compare.sequence.compare", return_value=done),
     ):
         note("bench report", directory / "run", directory / "run", "--output", directory / "report")
         note(

@@ -39,10 +39,10 @@ from kvtierd.cluster.coordinators.master_store import MasterRecord, MasterStore
 from kvtierd.host.hugepages.ledger import HugepageLedger, LedgerEntry, PageCountIntent
 from kvtierd.pool.client_recovery import ClientRecovery
 from kvtierd.pool.failover import direct
+from kvtierd.tools.load.stream import complete
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.procfs import boot_id
 from kvtierd.units.systemd.record import UnitRecords
-from kvtierd.workload.stream import complete
 from tests.cluster.policy_lab import POLICY, Traffic, policy_events
 from tests.cluster.spanning_plugin import MODULE as SPANNING_PLUGIN
 from tests.e2e.model_files import write_model

@@ -68,14 +68,14 @@ from kvtierd.rollout.boot_record import _StoredBoot
 from kvtierd.rollout.restart_record import _StoredRestarts
 from kvtierd.rollout.settings_recorder import SettingsRecorder
 from kvtierd.settings import load_settings
+from kvtierd.tools.load.results import read_requests, read_result
+from kvtierd.tools.report.table import format_run
 from kvtierd.traffic.monitor import _StoredTraffic
 from kvtierd.trial.workspace import TrialRecord
 from kvtierd.units.backend import ProcessExit, UnitProcess
 from kvtierd.units.reconcile.started_specs import StartedSpecs
 from kvtierd.units.shim.backend import ShimBackend
 from kvtierd.units.systemd.record import UnitRecords
-from kvtierd.workload.load.results import read_requests, read_result
-from kvtierd.workload.report.table import format_run
 from tests.compat.stored_sample import open_sample
 from tests.support.act_lab import FakeActions
 

@@ -10,7 +10,7 @@ import sys
 
 import pytest
 
-from kvtierd.workload.load.results import read_requests
+from kvtierd.tools.load.results import read_requests
 from tests.support.nodes import RealNode
 from tests.support.waiting import LONGEST_SECONDS, wait_until
 

@@ -15,7 +15,7 @@ import pytest
 
 from kvtierd.base.liveness import is_running
 from kvtierd.errors import KvtierError
-from kvtierd.workload.stream import complete
+from kvtierd.tools.load.stream import complete
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 

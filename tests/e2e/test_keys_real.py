@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from kvtierd.workload.stream import complete
+from kvtierd.tools.load.stream import complete
 from tests.e2e.model_files import write_model
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until

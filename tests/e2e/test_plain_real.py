@@ -10,7 +10,7 @@ import urllib.request
 import pytest
 
 from kvtierd.pool.state_machine import LOST_ROLE_REMEDY
-from kvtierd.workload.stream import complete
+from kvtierd.tools.load.stream import complete
 from tests.support.nodes import RealNode
 from tests.support.waiting import LONGEST_SECONDS, wait_until
 

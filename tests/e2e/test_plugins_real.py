@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from kvtierd.workload.stream import complete
+from kvtierd.tools.load.stream import complete
 from tests.support.nodes import RealNode
 from tests.support.real_tier import install_plugin
 from tests.support.waiting import wait_until

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from kvtierd.workload.dataset.records import Skips
-from kvtierd.workload.sizing.hit_rates import compute_hit_rates
-from kvtierd.workload.sizing.trace import read_trace
+from kvtierd.tools.dataset.records import Skips
+from kvtierd.tools.sizing.hit_rates import compute_hit_rates
+from kvtierd.tools.sizing.trace import read_trace
 from tests.e2e.refengine_lab import BLOCK, OBJECT_BYTES, Engine
 from tests.support.real_tier import RealTier
 

@@ -13,7 +13,7 @@ import time
 from collections.abc import Iterator
 
 from kvtierd.errors import KvtierError
-from kvtierd.workload.stream import complete
+from kvtierd.tools.load.stream import complete
 from tests.endurance.verdicts import Kill, Request
 from tests.endurance.week import SPARED, SPEED, load_share
 from tests.endurance.week_cluster import DEADLINE_SECONDS, GATEWAY_PORT, WeekCluster, wait_for

@@ -8,7 +8,7 @@ import pytest
 
 from kvtierd.cli import main
 from kvtierd.errors import KvtierError
-from kvtierd.workload.stream import complete
+from kvtierd.tools.load.stream import complete
 from tests.support.cluster_lab import ENGINE
 from tests.support.gateway_lab import GatewayNode
 

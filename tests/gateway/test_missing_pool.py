@@ -8,7 +8,7 @@ import urllib.request
 import pytest
 
 from kvtierd.plan.engines.pool_wait import WITHOUT_POOL
-from kvtierd.workload.stream import complete
+from kvtierd.tools.load.stream import complete
 from tests.support.demo_node import ask, kvtierctl, units
 from tests.support.gateway_lab import GatewayNode, wait_for_workers
 from tests.support.waiting import wait_until

@@ -148,7 +148,7 @@ def test_move_in_and_write_scripts_to_leave_again():
 
 
 def test_move_in_and_keep_mooncake():
-    """tests/unit/importing/test_other_engines.py checks the command that a real engine would get."""
+    """tests/unit/tools/importing/test_other_engines.py checks the command that a real engine would get."""
     transfer = '{"kv_connector": "AscendStoreConnector", "kv_role": "kv_both"}'
     with hosts("standalone") as lab:
         node = lab["host-a"]

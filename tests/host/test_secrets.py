@@ -58,7 +58,7 @@ python = "{PYTHON}"
 model = "{MODEL}"
 devices = [1]
 port = 8114
-args.config = "/etc/kvtierd/plain.yaml"
+args.config = "/etc/kvtierd/tools/plain.yaml"
 env.DB_PASSWORD = "{plants["host engine's variable"]}"
 [gateway]
 host = "0.0.0.0"
@@ -88,7 +88,7 @@ def start_with_secrets(host, plants):
     host.path(SETTINGS_FILE).write_text(settings(plants))
     drop_in = f'[[engine]]\nname = "qwen3"\nenv.WANDB_API_KEY = "{plants["drop-in"]}"\n'
     host.write("/etc/kvtierd/conf.d/site.toml", drop_in, 0o640)
-    host.write("/etc/kvtierd/plain.yaml", f"api-key: {plants['config file']}\n", 0o600)
+    host.write("/etc/kvtierd/tools/plain.yaml", f"api-key: {plants['config file']}\n", 0o600)
     host.write("/etc/kvtierd/gateway.key", f"{plants['gateway key']}\n", 0o600)
     host.run("chgrp", "kvtierd", "/etc/kvtierd/conf.d/site.toml")
     host.run("chown", "kvtier-gateway", "/etc/kvtierd/gateway.key")

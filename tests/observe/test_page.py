@@ -21,12 +21,12 @@ from kvtierd.daemon.export.status import ClusterOverview
 from kvtierd.daemon.verbs.cluster_status import ASK_SECONDS, cluster_message
 from kvtierd.observe.snapshot import PoolWindow, TierWindow
 from kvtierd.pool.state_machine import PoolView
+from kvtierd.tools.report.write import write_report
 from kvtierd.units.unit_state import UnitState
-from kvtierd.workload.report.write import write_report
 from tests.support.browser import HAS_CHROMIUM, NO_CHROMIUM, browser
 from tests.support.cluster_samples import healthy_peers, healthy_summaries
 from tests.support.full_snapshot import NOW, UNIX, full, pool, snapshot, unit
-from tests.unit.workload.report.sample_runs import COLD, WARM, result, run_directory
+from tests.unit.tools.report.sample_runs import COLD, WARM, result, run_directory
 
 NO_ANSWER_ADVICE = "check that host, and systemctl status kvtierd there"
 

@@ -41,7 +41,7 @@ args = {{ preset = "tiny" }}
 stop_units_on_exit = true
 """
 ASK = """
-from kvtierd.workload.stream import complete
+from kvtierd.tools.load.stream import complete
 print(complete("127.0.0.1", 8113, model="refengine", prompt="tell me more " * 40, max_tokens=8).text)
 """
 READY_SECONDS = 90

@@ -47,5 +47,5 @@ def test_it_installs_and_the_printed_command_adds_what_is_missing(sdist: Path, t
         assert sdist.as_uri() in error["hint"]
     run(*shlex.split(error["hint"]), cwd=tmp_path)
     run("env/bin/kvtierctl", *size, cwd=tmp_path)
-    check = "from kvtierd.workload.optional_imports import check_demo_packages as check; check('refengine', comparison=True)"
+    check = "from kvtierd.tools.optional_imports import check_demo_packages as check; check('refengine', comparison=True)"
     run("env/bin/python", "-c", check, cwd=tmp_path)

@@ -27,8 +27,8 @@ from kvtierd.emulator.memory import MEMORY_OF, cleanup
 from kvtierd.errors import KvtierError
 from kvtierd.node.planning.inputs import emulator_cache_directory
 from kvtierd.plan.units import LEASE_FILE
+from kvtierd.tools.load.stream import Completion, complete
 from kvtierd.units.guard_file import read_deadline
-from kvtierd.workload.stream import Completion, complete
 from tests.support.nodes import RealNode, SettingsData, gateway_ports, is_failing, timeout_ignored
 from tests.support.waiting import wait_until
 

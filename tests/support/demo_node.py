@@ -7,7 +7,7 @@ import asyncio
 import psutil
 
 from kvtierd.endpoint.control import EndpointControl
-from kvtierd.workload.stream import complete
+from kvtierd.tools.load.stream import complete
 from tests.support.nodes import RealNode
 from tests.support.waiting import LONGEST_SECONDS
 

@@ -13,7 +13,7 @@ from typing import Any, Self
 
 import aiohttp
 
-from kvtierd.workload.load.events import DONE, EventParser, parse_chunk
+from kvtierd.tools.load.events import DONE, EventParser, parse_chunk
 from tests.support.waiting import wait_until
 
 TOKENS = 4

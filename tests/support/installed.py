@@ -40,7 +40,7 @@ args = {{ preset = "tiny" }}
 # Prints a line for each request until its input is closed.
 CLIENT = """
 import select, sys
-from kvtierd.workload.stream import complete
+from kvtierd.tools.load.stream import complete
 while not select.select([sys.stdin], [], [], 0.1)[0]:
     try:
         complete("127.0.0.1", int(sys.argv[1]), model="refengine", prompt="tell me more " * 40, max_tokens=16)

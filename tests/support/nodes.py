@@ -26,11 +26,11 @@ from typing import Any
 
 import tomlkit
 
+from kvtierd.base.signals import ignore_stop_signals
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.endpoint.connect.accounts import ACCOUNTS_FILE_NAME, read_accounts
 from kvtierd.errors import KvtierError
 from kvtierd.workload.demo import DemoNode, free_ports
-from kvtierd.workload.signals import ignore_stop_signals
 from tests.support import failure_logs
 from tests.support.firewall import guard_machine_firewall
 from tests.support.waiting import LONGEST_SECONDS, PATIENCE_SECONDS, wait_until

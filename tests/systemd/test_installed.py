@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 # Asks again and again until a file appears, and writes down how many answers there were and what failed.
 CLIENT = """
     import json, pathlib, sys, time
-    from kvtierd.workload.stream import complete
+    from kvtierd.tools.load.stream import complete
     answers, failures, longest = 0, [], 0.0
     out = pathlib.Path("/mnt/client.new")
     while not pathlib.Path("/mnt/enough").exists():

@@ -49,7 +49,7 @@ cp -a "$3" /var/cache/kvtierd/
 CLIENT = """
 import asyncio, os, sys
 from kvtierd.memcache.rest import MetaClient
-from kvtierd.workload.stream import complete
+from kvtierd.tools.load.stream import complete
 prompts = [os.urandom(250).hex() for _ in range(60)]
 cold, *_, warm = (complete("127.0.0.1", 8113, model="refengine", prompt=p, max_tokens=2) for p in prompts + prompts[:1])
 assert warm.text == cold.text and warm.usage["kvtier"]["l3_tokens"], warm

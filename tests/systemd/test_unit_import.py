@@ -6,7 +6,7 @@ import random
 import pytest
 
 from kvtierd.errors import KvtierError
-from kvtierd.importing.scripts import find_engines_in_files
+from kvtierd.tools.importing.scripts import find_engines_in_files
 from tests.support.guest import CannotBootError, booted
 
 pytestmark = [pytest.mark.release, pytest.mark.root]

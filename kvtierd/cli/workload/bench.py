@@ -29,9 +29,9 @@ from kvtierd.cli.progress import ProgressLine
 from kvtierd.errors import KvtierError, UsageError
 
 if TYPE_CHECKING:
-    from kvtierd.workload.load.runner import LoadSettings
-    from kvtierd.workload.load.start import RunRequest
-    from kvtierd.workload.load.target import LoadTarget
+    from kvtierd.tools.load.runner import LoadSettings
+    from kvtierd.tools.load.start import RunRequest
+    from kvtierd.tools.load.target import LoadTarget
 
 bench_app = typer.Typer(
     help="Send a workload to an engine, measure it by tier, compare and report.", no_args_is_help=True
@@ -155,7 +155,7 @@ def run(
     count, example}]}, tiers {looked_up_tokens, hit_tokens, hit_rate, l1, l2, l3 {query_tokens, hit_tokens, hit_rate,
     share}}, evicted_keys (by the pool, meanwhile), timeline, notes, emulated (null is unknown).
     """
-    from kvtierd.workload.load.start import RunRequest, read_api_key, run_load
+    from kvtierd.tools.load.start import RunRequest, read_api_key, run_load
 
     load = dataclasses.replace(
         _build_load_settings(model, concurrency, max_tokens, rate, api=api, arrival=arrival, warm_up=warm_up),
@@ -231,7 +231,7 @@ def _build_load_settings(
 
     Raises ``UsageError`` for an unknown arrival or API, and for a rate that the arrival lacks or does not take.
     """
-    from kvtierd.workload.load.runner import Arrival, LoadSettings
+    from kvtierd.tools.load.runner import Arrival, LoadSettings
 
     arrival_kind = arrival or ("poisson" if rate is not None else "closed")
     if arrival_kind not in {"closed", "constant", "poisson", "burst", "trace"}:
@@ -285,7 +285,7 @@ def _open_load_target(
 
     With ``url``, a daemon that the operator has named, or else this host's, is asked too; a failure is ignored.
     """
-    from kvtierd.workload.load.target import address_target, engine_target, with_node_facts
+    from kvtierd.tools.load.target import address_target, engine_target, with_node_facts
 
     if (url is None) == (engine is None):
         raise UsageError("name the server with --url, or one of this host's engines with --engine")
@@ -310,7 +310,7 @@ def _print_run_result(request: RunRequest, result: dict[str, Any], *, as_json: b
     if as_json:
         print_json(result)
         return
-    from kvtierd.workload.report.table import format_run
+    from kvtierd.tools.report.table import format_run
 
     print_text(*format_run(result).splitlines())
     print_text(f"results: {request.output}/")
@@ -354,8 +354,8 @@ def aisbench_config(
     """
     import secrets
 
-    from kvtierd.workload.load.aisbench import write_config
-    from kvtierd.workload.load.start import RunRequest, read_sessions
+    from kvtierd.tools.load.aisbench import write_config
+    from kvtierd.tools.load.start import RunRequest, read_sessions
 
     if not model:
         raise UsageError("AISBench needs --model, the name that the server lists")
@@ -420,11 +420,11 @@ def compare(
     """
     import signal
 
-    from kvtierd.workload.compare.sequence import Comparison
-    from kvtierd.workload.compare.sequence import compare as run_all
-    from kvtierd.workload.load.start import RunRequest, read_api_key, read_sessions
-    from kvtierd.workload.optional_imports import import_optional
-    from kvtierd.workload.report.write import write_report
+    from kvtierd.tools.compare.sequence import Comparison
+    from kvtierd.tools.compare.sequence import compare as run_all
+    from kvtierd.tools.load.start import RunRequest, read_api_key, read_sessions
+    from kvtierd.tools.optional_imports import import_optional
+    from kvtierd.tools.report.write import write_report
 
     if not yes:
         raise UsageError(
@@ -484,7 +484,7 @@ def report(
     l2_share, l3_share, evicted_keys, ttft_mean_seconds, ttft_p50_seconds, ttft_p99_seconds, tpot_mean_seconds,
     e2e_mean_seconds, output_tokens_per_second, ttft_reduction, speed_up, no_speed_up_because, emulated}], files.
     """
-    from kvtierd.workload.report.write import write_report
+    from kvtierd.tools.report.write import write_report
 
     if output is None and len(runs) > 1:
         raise UsageError("a report of several runs needs --output")

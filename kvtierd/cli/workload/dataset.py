@@ -15,7 +15,7 @@ from kvtierd.cli.common import JsonOption, print_json, print_text, warn_of_ignor
 from kvtierd.errors import UsageError
 
 if TYPE_CHECKING:
-    from kvtierd.workload.dataset.convert import ConversionResult, FileProgress
+    from kvtierd.tools.dataset.convert import ConversionResult, FileProgress
 
 dataset_app = typer.Typer(
     help="Make test sets of long documents and conversations.",
@@ -89,9 +89,9 @@ def convert(
     The output is written atomically. JSON: output, format, selected, questions, conversations, left_over,
     length {min, max, unit}, skipped {reason: {count, first}}, notes.
     """
-    from kvtierd.workload.dataset.convert import ConvertOptions
-    from kvtierd.workload.dataset.convert import convert as run
-    from kvtierd.workload.tokens import load_tokenizer
+    from kvtierd.tools.dataset.convert import ConvertOptions
+    from kvtierd.tools.dataset.convert import convert as run
+    from kvtierd.tools.tokens import load_tokenizer
 
     if min_length > max_length:
         raise UsageError(f"--min-length {min_length} is above --max-length {max_length}")
@@ -146,7 +146,7 @@ def sample(
 
     JSON: output, records.
     """
-    from kvtierd.workload.dataset.sample import write_sample
+    from kvtierd.tools.dataset.sample import write_sample
 
     if min_length > max_length:
         raise UsageError(f"--min-length {min_length} is above --max-length {max_length}")

@@ -23,10 +23,10 @@ from kvtierd.errors import KvtierError, UsageError
 
 if TYPE_CHECKING:
     from kvtierd.control.v1.control_pb2 import StatusReply
+    from kvtierd.tools.load.stream import Completion
+    from kvtierd.tools.report.rows import Row
+    from kvtierd.tools.report.write import Report
     from kvtierd.workload.demo import DemoNode
-    from kvtierd.workload.report.rows import Row
-    from kvtierd.workload.report.write import Report
-    from kvtierd.workload.stream import Completion
 
 REFERENCE_ENGINE = "refengine"
 # By driver.
@@ -142,9 +142,9 @@ def demo(
     passes [{name, ttft_seconds, prompt_tokens, l1_tokens, l3_tokens, computed_tokens}], same_output, seconds, status,
     comparison {runs, files}.
     """
+    from kvtierd.tools.optional_imports import check_demo_packages
     from kvtierd.workload.demo import wait_for_settled_status
     from kvtierd.workload.demo_errors import reword_errors
-    from kvtierd.workload.optional_imports import check_demo_packages
 
     started = time.monotonic()
     interrupted: list[int] = []
@@ -169,7 +169,7 @@ def demo(
         # Entering the node starts its daemon. The node cleans up when the block is left, and when its start fails.
         with reword_errors(), _make_demo_node(say, engine, python, str(model or HUB_MODEL)) as node:
             if comparison:
-                from kvtierd.workload.demo_compare import load_comparison_libraries, run_demo_comparison
+                from kvtierd.cli.workload.demo_compare import load_comparison_libraries, run_demo_comparison
 
                 load_comparison_libraries()  # while the node starts
             node.wait_ready()
@@ -253,8 +253,8 @@ def _run_passes(node: DemoNode, texts: list[str], say: _StepPrinter) -> list[Dem
     If the reuse gate supports this MemCache, also kills the MetaService, restarts the engine and adds a fourth pass.
     """
     from kvtierd.mmc_conf.versions import GATED_VERSIONS
+    from kvtierd.tools.load.stream import served_model
     from kvtierd.workload.demo import wait_persisted
-    from kvtierd.workload.stream import served_model
 
     model = served_model("127.0.0.1", node.engine_port)
     say.begin_step(
@@ -280,8 +280,8 @@ def _send_prompts(
 
     Waits for the hit counters to settle, unless every answer has the engine's own account; ``counted`` is then zero.
     """
+    from kvtierd.tools.load.stream import complete
     from kvtierd.workload.demo import wait_for_settled_status
-    from kvtierd.workload.stream import complete
 
     before = _hit_token_counters(node.status())
     answers = []
@@ -340,7 +340,7 @@ def _print_passes(passes: list[DemoPass]) -> None:
 
 
 def _print_comparison(report: Report) -> None:
-    from kvtierd.workload.report.table import format_short_comparison
+    from kvtierd.tools.report.table import format_short_comparison
 
     print_text(*format_short_comparison(report.rows).splitlines())
     print_text(*(f"report with plots: {path}" for path in report.files if path.suffix == ".html"))
@@ -369,7 +369,7 @@ def _print_conclusion(passes: list[DemoPass], engine: str, report: Report | None
 
 def _describe_gain_of_pool(rows: list[Row]) -> list[str]:
     """Returns what the pool adds to the prefix cache alone; nothing if a run has no figures."""
-    from kvtierd.workload.report.table import format_percent
+    from kvtierd.tools.report.table import format_percent
 
     if len(rows) < 3 or any(row["ttft_mean_seconds"] is None for row in rows):
         return []

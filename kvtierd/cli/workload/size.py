@@ -12,8 +12,8 @@ from kvtierd.errors import UsageError
 from kvtierd.quantities import MIB, TIB, format_size, parse_size
 
 if TYPE_CHECKING:
-    from kvtierd.workload.sizing.estimate import SizeRequest
-    from kvtierd.workload.sizing.ssd import SsdSetup
+    from kvtierd.tools.sizing.estimate import SizeRequest
+    from kvtierd.tools.sizing.ssd import SsdSetup
 
 
 _Series = Literal["300I-A2", "800I-A2", "A3", "A5", "emulated"]
@@ -256,9 +256,9 @@ def size(
     results so far are printed, error describes the failure, and the exit code is not 0.
     """
     from kvtierd.cli.workload.size_tables import print_estimate
-    from kvtierd.workload.sizing.estimate import SizeRequest, estimate
-    from kvtierd.workload.sizing.figures import GB
-    from kvtierd.workload.sizing.from_config import Parallelism
+    from kvtierd.tools.sizing.estimate import SizeRequest, estimate
+    from kvtierd.tools.sizing.figures import GB
+    from kvtierd.tools.sizing.from_config import Parallelism
 
     _check_demand_options(trace, requests, input_tokens, output_tokens, plot)
     setup = _parse_ssd_options(trace, dram, ssd, nodes, share, evict_high, evict_low)
@@ -367,8 +367,8 @@ def _parse_ssd_options(
         )
     from kvtierd.plan.adjustments import SSD_THRESHOLDS
     from kvtierd.plan.pool.ssd import MIN_DISK_BYTES
-    from kvtierd.workload.sizing.demand import resolve_thresholds
-    from kvtierd.workload.sizing.ssd import SsdSetup
+    from kvtierd.tools.sizing.demand import resolve_thresholds
+    from kvtierd.tools.sizing.ssd import SsdSetup
 
     thresholds = resolve_thresholds(evict_high, evict_low)
     return SsdSetup(
@@ -414,6 +414,6 @@ def _check_demand_options(
     if plot is not None:
         if trace is None:
             raise UsageError("--plot draws the curve of a trace", hint="add --trace FILE")
-        from kvtierd.workload.sizing.plot import check_plot
+        from kvtierd.tools.sizing.plot import check_plot
 
         check_plot(plot)

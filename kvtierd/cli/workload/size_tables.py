@@ -8,11 +8,11 @@ from rich.table import Table
 from kvtierd.cli.common import print_text
 from kvtierd.cli.console import Console, styled_text
 from kvtierd.quantities import format_size
-from kvtierd.workload.sizing.demand import PoolSize
-from kvtierd.workload.sizing.figures import GB, TokenFigure, format_per_1k_tokens
-from kvtierd.workload.sizing.hit_rates import KNEE_SHARE, blocks_for_hit_share
-from kvtierd.workload.sizing.result import Estimate, TraceResult
-from kvtierd.workload.sizing.ssd import SsdCurve
+from kvtierd.tools.sizing.demand import PoolSize
+from kvtierd.tools.sizing.figures import GB, TokenFigure, format_per_1k_tokens
+from kvtierd.tools.sizing.hit_rates import KNEE_SHARE, blocks_for_hit_share
+from kvtierd.tools.sizing.result import Estimate, TraceResult
+from kvtierd.tools.sizing.ssd import SsdCurve
 
 # ``KNEE_SHARE`` must be among these, or no row is marked as the knee.
 _SHOWN_SHARES = (0.25, 0.5, 0.75, 0.9, 0.95, 1.0)

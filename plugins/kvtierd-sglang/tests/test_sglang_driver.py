@@ -17,7 +17,7 @@ from kvtierd.plan.engine import IDENTITY_MARK
 from kvtierd.plan.engine_profile import argument_problems
 from kvtierd.plan.model import HttpProbe, LogProbe
 from kvtierd.plan.model_cache import ModelCache
-from kvtierd.workload.compare.sequence import modes_for
+from kvtierd.tools.compare.sequence import modes_for
 
 DRIVER = SglangDriver()
 CPU = SglangCpuDriver()

@@ -6,8 +6,8 @@ import json
 import pytest
 
 from kvtierd.cli import main
-from kvtierd.workload.load.runner import LoadSettings
-from kvtierd.workload.load.start import RunRequest, read_sessions
+from kvtierd.tools.load.runner import LoadSettings
+from kvtierd.tools.load.start import RunRequest, read_sessions
 
 pytestmark = pytest.mark.slow
 

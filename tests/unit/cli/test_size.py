@@ -267,7 +267,7 @@ def block_trace(directory: Path, blocks: list[int]) -> list[object]:
 @pytest.mark.parametrize(("references", "error"), [(16_000, 0.005), (4000, 0.03)])
 def test_the_ssd_curve_matches_what_memcache_did(ctl, tmp_path, monkeypatch, references, error):
     """MemCache 1.3.0 on a loop device had 8713 hits in these reads, 6227 of them from the disk."""
-    monkeypatch.setattr("kvtierd.workload.sizing.ssd.MAX_REFERENCES", references)
+    monkeypatch.setattr("kvtierd.tools.sizing.ssd.MAX_REFERENCES", references)
     reads = random.Random(1).choices(range(6000), [(n + 1) ** -0.7 for n in range(6000)], k=16_000)
     point = ctl.json(*block_trace(tmp_path, reads), "--ssd", "1GiB")["ssd"]["chosen"]
     assert point["hit_rate"] == pytest.approx(8713 / 16_000, abs=error)

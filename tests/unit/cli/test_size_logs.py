@@ -10,7 +10,7 @@ import pytest
 
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plugins import load_plugins
-from kvtierd.workload.sizing import from_engine
+from kvtierd.tools.sizing import from_engine
 from tests.support.mentions import Mentions
 from tests.unit.cli.size_lab import CONFIG, Ctl
 

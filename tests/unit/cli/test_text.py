@@ -28,7 +28,7 @@ from kvtierd.node.planning.inputs import plan_for, read_inventory
 from kvtierd.plan.engine import TierTokens
 from kvtierd.plugins import load_plugins
 from kvtierd.settings import load_settings
-from kvtierd.workload.stream import Completion
+from kvtierd.tools.load.stream import Completion
 from tests.compat.fake_daemon import filled
 from tests.compat.printed import ASKING
 from tests.support.hostile_text import FEW, HOSTILE, assert_fit_for_people

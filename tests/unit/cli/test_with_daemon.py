@@ -219,7 +219,7 @@ def test_validation_is_skipped_only_for_the_files_that_the_daemon_found_valid(da
 HEAVY = {
     "grpc", "google.protobuf", "rich", "rich.table", "numpy", "aiohttp", "cryptography", "psutil", "pydantic_settings",
     "kvtierd.settings.model", "kvtierd.plan", "kvtierd.plugins", "kvtierd.workload", "kvtierd.node.state",
-    "kvtierd.cli.workload.bench", "kvtierd.cli.examples",
+    "kvtierd.tools", "kvtierd.cli.workload.bench", "kvtierd.cli.examples",
 }  # fmt: skip
 
 

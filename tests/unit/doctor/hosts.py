@@ -29,6 +29,7 @@ from kvtierd.doctor.context import DaemonReport, build_context
 from kvtierd.doctor.registry import built_in_checks
 from kvtierd.doctor.run import CheckResult, run_checks
 from kvtierd.plugins import load_plugins
+from kvtierd.tools.shell.pasted_command import find_broken_continuations, normalize_command_words
 
 HOSTS = Path(__file__).parents[2] / "fixtures" / "hosts"
 NOW = datetime.datetime(2026, 11, 30, 12, tzinfo=datetime.UTC)
@@ -43,6 +44,7 @@ def examined(name: str, only: frozenset[str] = frozenset(), **changes: object) -
     """What doctor finds on this host. ``changes`` replace keys of its ``NAME.toml``."""
     about = tomllib.loads((HOSTS / f"{name}.toml").read_text()) | changes
     root = HOSTS / name
+    engine = about.get("engine", [])
     with tempfile.TemporaryDirectory() as directory:
         settings = None
         if about.get("settings"):
@@ -53,7 +55,8 @@ def examined(name: str, only: frozenset[str] = frozenset(), **changes: object) -
             root=root,
             settings_file=settings,
             confs=tuple(root / path.lstrip("/") for path in about.get("confs", [])),
-            engine_argv=tuple(about.get("engine", [])),
+            engine_argv=normalize_command_words(engine),
+            engine_faults=find_broken_continuations(engine),
             daemon=DaemonReport(**about["daemon"]) if "daemon" in about else None,
             now_unix=about.get("now", NOW).timestamp(),
             machine=about.get("machine"),

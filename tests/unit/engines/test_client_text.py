@@ -20,11 +20,11 @@ from kvtierd.plan.engine import EngineObservation
 from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.state_machine import PoolView
+from kvtierd.tools.sizing.log_lines import parse_line_origin, plain_lines
 from kvtierd.units.backend import ProcessExit
 from kvtierd.units.output.client_text import LOG_TAG, Continuation, without_client_text
 from kvtierd.units.shim.log import MAX_LINE_BYTES, OutputLog
 from kvtierd.units.shim.log_reader import decode_line, last_lines
-from kvtierd.workload.sizing.log_lines import parse_line_origin, plain_lines
 from tests.support.mocks import mock_of
 from tests.support.node_lab import make_node, unit_spec
 from tests.support.waiting import until

@@ -18,7 +18,7 @@ from kvtierd.observe.snapshot import PoolSnapshot
 from kvtierd.pool.curve import model, sample
 from kvtierd.pool.curve.model import CurveModel
 from kvtierd.pool.curve.sample import AccessKind, KeyAccess, sample_requests
-from kvtierd.workload.sizing.curve import BlockTrace
+from kvtierd.tools.sizing.curve import BlockTrace
 
 LOOKUP, LOAD, STORE, ALL_LOOKUPS, ALL_LOADS, PURGE = AccessKind
 VALUE = 4096

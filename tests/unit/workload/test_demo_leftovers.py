@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
+from kvtierd.cli.workload.demo_compare import KEPT_REPORTS, create_report_directory
 from kvtierd.errors import KvtierError
-from kvtierd.workload.demo_compare import KEPT_REPORTS, create_report_directory
 from kvtierd.workload.demo_errors import reword_errors
 
 GAVE_UP = "pool-0 failed: No module named x; gave up after 5 failures in a row: install it, then kvtierctl start pool-0"

@@ -10,6 +10,7 @@ from kvtierd.doctor.recorded_commands import DIRECTORY, recording_name
 from kvtierd.doctor.registry import built_in_checks
 from kvtierd.doctor.run import run_checks
 from kvtierd.plugins import PluginSet
+from kvtierd.tools.shell.pasted_command import find_broken_continuations, normalize_command_words
 
 NOW = 1_796_040_000.0  # 2026-11-30
 MEMINFO = "MemTotal: 1073741824 kB\nMemAvailable: 900000000 kB\nHugepagesize: 2048 kB\n"
@@ -48,7 +49,8 @@ class SmallHost:
             file.write_text('[pool]\ndram = "1GiB"\n[meta]\npython = "/opt/e/bin/python3"\n' + settings)
         context = build_context(
             PluginSet({}, ()), root=self.root, settings_file=file,
-            confs=tuple(self.root / c.lstrip("/") for c in confs), engine_argv=engine,
+            confs=tuple(self.root / c.lstrip("/") for c in confs),
+            engine_argv=normalize_command_words(engine), engine_faults=find_broken_continuations(engine),
             daemon=None if daemon is None else DaemonReport(**daemon), now_unix=now, machine="aarch64",
         )  # fmt: skip
         assert not context.settings_problems

@@ -4,12 +4,12 @@ import pytest
 
 from kvtierd.command_lines.docker import read_docker_line
 from kvtierd.command_lines.engine import read_line
-from kvtierd.command_lines.pasted_command import normalize_command_words
 from kvtierd.doctor.groups.docker import GROUP
 from kvtierd.plan.docker import docker_argv
 from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.settings import EngineSettings
 from kvtierd.settings.section import RunnerSettings
+from kvtierd.tools.shell.pasted_command import normalize_command_words
 from tests.support.mentions import Mentions
 from tests.unit.doctor.fake_host import GIB, engine, examined, npus, planned
 from tests.unit.doctor.groups.small_host import SmallHost
