@@ -1,22 +1,30 @@
 """Runs the round, collects the problems and notes, and shuts down, all from one ordered table of components.
 
 The table's entries are in ``kvtierd.daemon.components``. Each call into a component fails alone and by name.
+
+An entry's ``part`` may have these methods, which take no arguments. The table finds them by their names.
+
+- ``problems`` returns what is wrong.
+- ``notes`` returns what an operator should know although nothing is wrong.
+- ``change_notes`` returns what is unfinished of a change, or a pause, for the status of the cluster.
+- ``cancel`` cancels the background work. All parts are cancelled before the first is closed.
+- ``close`` is a coroutine that releases what the part holds.
+
+If a part has neither ``cancel`` nor ``close`` but a ``job``, that is cancelled.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import enum
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
 
 from kvtierd.base.problems import Problem
 from kvtierd.base.tasks import survive_errors
 from kvtierd.plan.model import NodePlan
 
-T = TypeVar("T")
-Lines = Callable[[], Iterable[str]]  # empty lines are left out
-Problems = Callable[[], Iterable[Problem | None]]
+STATUS_METHODS = ("problems", "notes", "change_notes")
 
 
 class Topic(enum.IntEnum):
@@ -58,32 +66,45 @@ class Component:
 
     Attributes:
         name: Names the component to an operator when a call into it fails.
-        step: The component's part of a round.
-        step_without_plan: Its part of a round while no plan is in force, as always on a witness.
+        part: The object whose problems, notes and end belong to this entry. No other entry has it.
+        step: The component's share of a round.
+        step_without_plan: Its share of a round while no plan is in force, as always on a witness.
         needs: Earlier components. While the step of one fails, this component's step is left out.
         is_safeguard: While the step fails or is left out, planned stops wait.
         is_supervision: While the step fails, the service manager's watchdog gets no ping.
-        topic: Where the problems and notes stand in the status.
-        problems: Returns what is wrong.
-        notes: Returns what an operator should know although nothing is wrong.
-        change_notes: Returns what is unfinished of a change, or a pause, for the status of the cluster.
-        cancel: Cancels the background work. All components are cancelled before the first is closed.
-        close: Releases what the component holds, in ``close_stage``.
+        topic: Where the part's problems and notes stand in the status. Given if, and only if, it has any.
+        close_stage: When the part is closed. Given if, and only if, it has ``close``.
     """
 
     name: str
+    part: object = None
     step: Callable[[NodePlan], Awaitable[None] | None] | None = None
     step_without_plan: Callable[[], Awaitable[None] | None] | None = None
     needs: tuple[str, ...] = ()
     is_safeguard: bool = False
     is_supervision: bool = False
-    topic: Topic = Topic.DAEMON
-    problems: Problems | None = None
-    notes: Lines | None = None
-    change_notes: Lines | None = None
-    cancel: Callable[[], object] | None = None
-    close: Callable[[], Awaitable[None]] | None = None
-    close_stage: CloseStage = CloseStage.CALLERS
+    topic: Topic | None = None
+    close_stage: CloseStage | None = None
+
+    def find_method(self, name: str) -> Callable[[], Any] | None:
+        """Returns the part's method of that name, or ``None``. In place of ``cancel`` it may be that of its job."""
+        owner = self.part
+        if name == "cancel" and not (hasattr(owner, "cancel") or hasattr(owner, "close")):
+            owner = getattr(owner, "job", None)
+        return getattr(owner, name, None)
+
+    def check_part(self) -> None:
+        """Raises ``ValueError`` unless the part has the methods that the topic and the stage of closing are for."""
+        adds_to_status = any(self.find_method(name) is not None for name in STATUS_METHODS)
+        if adds_to_status != (self.topic is not None):
+            raise ValueError(
+                f"the component {self.name} needs both a topic and problems or notes, or neither"
+            )
+        can_close = self.find_method("close") is not None
+        if can_close != (self.close_stage is not None):
+            raise ValueError(
+                f"the component {self.name} needs both close_stage and a method close, or neither"
+            )
 
 
 class ComponentTable:
@@ -98,13 +119,18 @@ class ComponentTable:
         self._failure_causes: dict[str, str] = {}
 
     def fill(self, components: Sequence[Component]) -> None:
-        """Sets the entries. Raises ``ValueError`` if a name repeats, or an entry needs one that is not before it."""
+        """Sets the entries.
+
+        Raises:
+            ValueError: a name repeats, or an entry needs one that is not before it, or does not fit its part.
+        """
         earlier: set[str] = set()
         for component in components:
             if component.name in earlier:
                 raise ValueError(f"two components are named {component.name}")
             if not earlier.issuperset(component.needs):
                 raise ValueError(f"{component.name} needs a component that does not come before it")
+            component.check_part()
             earlier.add(component.name)
         self.components = components
 
@@ -163,24 +189,23 @@ class ComponentTable:
 
     def problems(self) -> list[Problem]:
         """Returns all problems of the node, worst first."""
-        return self._collect("problems", lambda component: component.problems)
+        return self._collect("problems")
 
     def notes(self) -> list[str]:
-        return self._collect("notes", lambda component: component.notes)
+        return self._collect("notes")
 
     def change_notes(self) -> list[str]:
         """Returns all components' lines about unfinished changes, in the order of their topics."""
-        return self._collect("change notes", lambda component: component.change_notes)
+        return self._collect("change_notes")
 
-    def _collect(
-        self, what: str, source_of: Callable[[Component], Callable[[], Iterable[T | None]] | None]
-    ) -> list[T]:
-        """Returns the non-empty items of each component's source, by topic. A source that raises is skipped."""
-        items: list[T] = []
-        for component in sorted(self.components, key=lambda component: component.topic):
-            if source := source_of(component):
+    def _collect(self, method_name: str) -> list[Any]:
+        """Returns the non-empty items of each part's method of that name, by topic. One that raises is skipped."""
+        what = method_name.replace("_", " ")
+        items: list[Any] = []
+        for component in sorted(self.components, key=lambda component: component.topic or 0):
+            if method := component.find_method(method_name):
                 with survive_errors(f"list the {what} of {component.name}"):
-                    items += filter(None, source())
+                    items += filter(None, method())
         return items
 
     # -- the shutdown
@@ -188,10 +213,10 @@ class ComponentTable:
     async def close(self) -> None:
         """Cancels all background work, and then closes the components stage by stage."""
         for component in self.components:
-            if component.cancel is not None:
+            if cancel := component.find_method("cancel"):
                 with survive_errors(f"cancel {component.name}"):
-                    component.cancel()
-        for component in sorted(self.components, key=lambda component: component.close_stage):
-            if component.close is not None:
+                    cancel()
+        for component in sorted(self.components, key=lambda component: component.close_stage or 0):
+            if close := component.find_method("close"):
                 with survive_errors(f"close {component.name}"):
-                    await component.close()
+                    await close()

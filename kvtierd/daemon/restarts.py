@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Container
 
 import structlog
 
+from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import BackgroundTasks
-from kvtierd.base.wording import state_sentence
+from kvtierd.base.wording import join_names, state_sentence
 from kvtierd.daemon.operations import UnitOperations
 from kvtierd.engines.drain import DRAIN_SECONDS
 from kvtierd.errors import KvtierError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
-from kvtierd.plan.units import META_ID
+from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.policy.controller import PolicyController
 from kvtierd.pool.link import PoolLink
 from kvtierd.rollout.decision import others_in_group
+from kvtierd.rollout.halts import ROLLBACK_ADVICE
 from kvtierd.rollout.scheduler import RestartScheduler
 
 log = structlog.get_logger(__name__)
@@ -26,6 +29,9 @@ log = structlog.get_logger(__name__)
 EVENT_KINDS = {"recovery": "cluster.client-rolled", "policy": "policy.roll", "watchdog": "unit.frozen"}
 # Why a unit stops. The cause itself has its event already, and kvtierctl why shows it.
 STOP_REASONS = {"recovery": "restart to join the pool again", "policy": "restart by the policy"}
+
+CHANGE_HALTED = ProblemKind("change.halted", "A change has failed on one unit, so the others do not get it.")
+RESTART_BLOCKED = ProblemKind("restart.blocked", "A restart will not begin by itself.")
 
 
 class _QueueLog:
@@ -74,6 +80,16 @@ class Restarter:
         self._tasks = BackgroundTasks()
         # The endpoint must not stop while the MetaService is quiesced through it.
         self._stop_lock = asyncio.Lock()
+
+    def problems(self) -> list[Problem]:
+        return blocked_restart_problems(self._node)
+
+    def notes(self) -> list[str]:
+        """Returns a line for each waiting restart of the MetaService or the endpoint."""
+        return _waiting_restart_notes(self._node, {META_ID, ENDPOINT_ID})
+
+    def change_notes(self) -> list[str]:
+        return _waiting_restart_notes(self._node)
 
     def cancel(self) -> None:
         """Cancels the restarts in progress; engines that are being drained keep running."""
@@ -202,3 +218,30 @@ class Restarter:
                 " nobody serves for the group until it is ready again",
                 unit=unit,
             )
+
+
+def blocked_restart_problems(node: Node) -> list[Problem]:
+    """Returns a problem for each restart that will not begin by itself. Those that one failure halts share a text."""
+    halted = node.restarts.halted_requests()
+    problems = []
+    for cause in dict.fromkeys(restart.detail for restart in halted):
+        alike = [restart for restart in halted if restart.detail == cause]
+        units = list(dict.fromkeys(restart.unit for restart in alike))
+        message = f"{cause}, so the change is halted for {join_names(units, len(units))}"
+        hint = "; ".join(filter(None, (alike[0].advice, ROLLBACK_ADVICE)))
+        problems += [CHANGE_HALTED(message, hint=hint, unit=unit) for unit in units]
+    for restart in node.restarts.blocked_requests():
+        if restart not in halted:
+            message = f"the restart of {restart.unit} waits"
+            hint = f"kvtierctl why {restart.unit} has more"
+            problems.append(RESTART_BLOCKED(message, cause=restart.detail, hint=hint, unit=restart.unit))
+    return problems
+
+
+def _waiting_restart_notes(node: Node, units: Container[str] | None = None) -> list[str]:
+    """Returns a line for each waiting restart that is not among the problems, limited to ``units`` if given."""
+    restarts = node.restarts
+    among_problems = {restart.unit for restart in restarts.blocked_requests()}
+    waiting = [r for r in restarts.requests if r.state == "waiting" and r.unit not in among_problems]
+    shown = [r for r in waiting if r.detail and (units is None or r.unit in units)]
+    return [f"the restart of {r.unit} waits: {r.detail}" for r in shown]

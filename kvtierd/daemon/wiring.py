@@ -437,10 +437,6 @@ class Wiring:
             self.controller = PolicyController(self.node, self.actions, self.observe, self.scheduler.why_wait)
         self.controller.run_round()
 
-    async def close_policy(self) -> None:
-        if self.controller is not None:
-            await self.controller.close()
-
     def run_exporter(self) -> None:
         """Runs the metrics server, from the first attempt to plan until the daemon is told to stop."""
         if self.node.has_tried_planning and not self.stopping.is_set():

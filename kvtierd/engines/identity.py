@@ -92,9 +92,8 @@ class IdentityController:
         self._restart_requests: dict[str, Restart] = {}  # by unit, the last one
         self._checks: dict[str, Job] = {}
 
-    @property
     def notes(self) -> list[str]:
-        """Which engines have no pool yet, which share no blocks, and whose keys may clash."""
+        """Says which engines have no pool yet, which share no blocks, and whose keys may clash."""
         return [*(f"{unit} {wait}" for unit, wait in sorted(self._late.waits.items())), *self._key_notes]
 
     def problems(self) -> list[Problem]:

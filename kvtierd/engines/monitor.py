@@ -19,8 +19,10 @@ from kvtierd.engines.benefit.watch import BenefitWatch
 from kvtierd.engines.drafts import DraftWatch
 from kvtierd.engines.handovers import HandoverWatch
 from kvtierd.engines.hangs.watch import HangWatch
+from kvtierd.engines.hazards import describe_running_hazards
 from kvtierd.engines.load_evidence import LoadEvidence
 from kvtierd.engines.output import OutputObserver, watch_output
+from kvtierd.engines.patches import describe_missing_patches
 from kvtierd.engines.probes import EngineProbes
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget, TimedObservation
 from kvtierd.errors import StateError
@@ -170,6 +172,9 @@ class EngineMonitor:
         """Returns the observation without kvtierd's probes, and without handovers among L3's figures."""
         observation = self._without_proofs(unit_id, observation)
         return self.handovers.without_handovers(unit_id, self.hangs.without_probes(unit_id, observation))
+
+    def notes(self) -> list[str]:
+        return [*describe_running_hazards(self._node), *describe_missing_patches(self._node)]
 
     async def close(self) -> None:
         self.hangs.cancel()

@@ -65,6 +65,15 @@ class SettingsWatch:
             "the settings were edited, and the changes are not in force; kvtierctl apply --dry-run shows them"
         )
 
+    def problems(self) -> list[Problem]:
+        return [problem] if (problem := self.problem) else []
+
+    def notes(self) -> list[str]:
+        return [note] if (note := self.note) else []
+
+    def change_notes(self) -> list[str]:
+        return self.notes()
+
     async def refresh(self) -> None:
         """Rereads the settings files in the background, and waits only briefly, since a mount may hang.
 

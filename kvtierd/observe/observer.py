@@ -26,6 +26,7 @@ from kvtierd.memcache.health import PoolState
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.observe.curve import PoolCurve
 from kvtierd.observe.derive import EngineSample, NodeSample, PoolSample, SnapshotBuilder
+from kvtierd.observe.evictions import eviction_notes, pool_evictions
 from kvtierd.observe.host import NpuWatch, read_host
 from kvtierd.observe.logs.follow import LogFollower, PositionStore
 from kvtierd.observe.logs.meta_log import MetaLogCounts
@@ -122,8 +123,8 @@ class Observer:
         host_seconds: float = HOST_SECONDS,
     ) -> None:
         self.snapshot: Snapshot | None = None
-        # By the name of a source or a poll. The two must not share a name, or one would clear the other's problem.
-        self.problems: dict[str, str] = {}
+        # By the name of a source or a poll. The two must not share a name, or one would clear the other's fault.
+        self.faults: dict[str, str] = {}
         self._sources = sources
         self._view = view if view is not None else HostView()
         self._clock = clock
@@ -199,6 +200,9 @@ class Observer:
             )
         )
 
+    def notes(self) -> list[str]:
+        return eviction_notes(pool_evictions(self.build_snapshot()))
+
     async def close(self) -> None:
         """Cancels running polls and saves the log positions."""
         for poll in self._polls.values():
@@ -207,26 +211,26 @@ class Observer:
         self._log_reader.close()
 
     def _read_source(self, name: str, source: Callable[[], _T], default: _T) -> _T:
-        """Returns the result of ``source``, or ``default`` if it raises, and sets or clears ``problems[name]``."""
+        """Returns the result of ``source``, or ``default`` if it raises, and sets or clears ``faults[name]``."""
         try:
             answer = source()
         except Exception as error:  # a failing source leaves only its own part unknown
-            if name not in self.problems:
+            if name not in self.faults:
                 log.exception("observe.source-failed", source=name)
-            self.problems[name] = f"{type(error).__name__}: {error}"
+            self.faults[name] = f"{type(error).__name__}: {error}"
             return default
-        self.problems.pop(name, None)
+        self.faults.pop(name, None)
         return answer
 
     def _collect_faults(self) -> None:
-        """Updates ``problems`` with the last error of each poll and of the log reader."""
+        """Updates ``faults`` with the last error of each poll and of the log reader."""
         for name, poll in self._polls.items():
             if poll.fault:
-                self.problems[name] = poll.fault
+                self.faults[name] = poll.fault
             else:
-                self.problems.pop(name, None)
+                self.faults.pop(name, None)
         if self._log_reader.problem:
-            self.problems["log"] = self._log_reader.problem
+            self.faults["log"] = self._log_reader.problem
 
     def _collect_pool_sample(self, now: float) -> PoolSample | None:
         """Returns the pool's sample with the latest metrics and log counts; ``None`` if another node has the pool.

@@ -20,23 +20,23 @@ COMPACT_SECONDS = 60.0
 
 
 class PoolMemory:
-    """A precondition for the start of pool holders, and a check after each start of the pool's providers.
-
-    Attributes:
-        note: Says that the running pool is not in its hugepages, or "".
-    """
+    """A precondition for the start of pool holders, and a check after each start of the pool's providers."""
 
     def __init__(self, node: Node, recovery: ClientRecovery, files: HugepageFiles | None = None) -> None:
         self._node = node
         self._files = files or HugepageFiles()
         self._recovery = recovery
-        self.note = ""
+        self._note = ""
         self._compaction = Job("compact memory")
         self._compacted_for: set[tuple[str, str | None]] = set()
         self._wait_until = 0.0
         self._others_bytes: int | None = None  # the least use of hugepages that was seen
-        # The providers' instances at the last comparison; ``note`` stays until one of them changes.
+        # The providers' instances at the last comparison; the note stays until one of them changes.
         self._checked_instances: list[str | None] = []
+
+    def notes(self) -> list[str]:
+        """Returns a line if the running pool is not in its hugepages."""
+        return [self._note] if self._note else []
 
     def compact_before_start(self, spec: UnitSpec, views: Mapping[str, UnitView]) -> str | None:
         """Starts to compact memory if a pool holder needs that, and returns why the holder must wait, or ``None``.
@@ -69,7 +69,7 @@ class PoolMemory:
     def run_round(self, plan: NodePlan) -> None:
         """Compares the hugepages that the providers took with the pool's size, once all providers have joined.
 
-        A shortfall sets ``note`` and adds a warning event.
+        A shortfall sets the note and adds a warning event.
         """
         node = self._node
         in_engines = plan.pool.placement == "engine"
@@ -78,7 +78,7 @@ class PoolMemory:
         instances = [view.instance if view and view.pid else None for view in views]
         if instances == self._checked_instances:
             return
-        self.note = ""
+        self._note = ""
         self._checked_instances = []
         if not plan.hugepages.pages:
             return
@@ -93,8 +93,8 @@ class PoolMemory:
         taken_bytes = used_bytes - self._others_bytes
         pool_bytes = total_pool_bytes(plan.pool)
         if taken_bytes < pool_bytes:
-            self.note = (
+            self._note = (
                 f"the pool of {format_size(pool_bytes)} took only {format_size(taken_bytes)} of hugepages: the rest is"
                 " in other memory, while the reserved pages stay idle; kvtierctl doctor checks their size and limits"
             )
-            node.events.add("warning", "hugepages.unused", self.note)
+            node.events.add("warning", "hugepages.unused", self._note)

@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 
 from kvtierd.base.clock import monotonic_seconds
+from kvtierd.base.problems import Problem
 from kvtierd.base.tasks import next_tick
 from kvtierd.base.wording import state_sentence
 from kvtierd.memcache.health import PoolState, ranks_with_orphaned_keys, ranks_without_provider
 from kvtierd.node.state import Node
+from kvtierd.plan.changes.upgrade import upgrade_notes
+from kvtierd.plan.pool.resize import pending_notes
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.client_recovery import RECONNECT_DEADLINE_SECONDS
 from kvtierd.pool.endpoint_status import GateStatus
@@ -55,6 +58,25 @@ class PoolMonitor:
             return
         self._next_seconds = next_tick(monotonic_seconds(), STEADY_SECONDS)
         await self._sample_and_step()
+
+    def problems(self) -> list[Problem]:
+        return self._pool.problems(self._node.supervisor.views())
+
+    def notes(self) -> list[str]:
+        """Describes what is pending of a resize or an upgrade, and adds the pool's own notes."""
+        if (plan := self._node.plan) is None:
+            return []
+        return [
+            *pending_notes(plan.pool),
+            *upgrade_notes(plan, self._node.supervisor.running_digests()),
+            *self._pool.notes(),
+        ]
+
+    def cancel(self) -> None:
+        self._pool.drains.cancel()
+
+    async def close(self) -> None:
+        await self._pool.close()
 
     def _may_have_live_clients(self) -> bool:
         """Returns whether a local pool holder or engine is running now; always true in a cluster or without an

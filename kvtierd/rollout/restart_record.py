@@ -148,6 +148,9 @@ class RestartRecord:
             )
         return notes
 
+    def change_notes(self) -> list[str]:
+        return self.notes()
+
 
 def _stored_request(restart: Restart) -> _StoredRequest:
     fields = {name: getattr(restart, name) for name in _StoredRequest.model_fields if name != "instance"}

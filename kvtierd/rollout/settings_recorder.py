@@ -96,6 +96,9 @@ class SettingsRecorder:
         if self.history is not self._saved and monotonic_seconds() >= self._retry_at_seconds:
             self.job.start(self._try_to_save)
 
+    async def close(self) -> None:
+        await self.job.close()
+
     def edited_files(self) -> list[Path]:
         """Returns the files in which the settings in force differ from the last good ones."""
         main_file = self._node.settings_file

@@ -146,6 +146,9 @@ class MetricsServer:
             emulated=state.plan.emulated if state.plan else None,
         )
 
+    def problems(self) -> list[Problem]:
+        return [self.problem] if self.problem else []
+
     async def close(self) -> None:
         # First, or a rebind in progress could open a listener that nobody closes.
         await self._rebind_job.close()

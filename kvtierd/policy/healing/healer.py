@@ -464,6 +464,11 @@ class Healer:
             *self.unconfirmed.problems(),
         ]
 
+    def cancel(self) -> None:
+        self.quarantine.job.cancel()
+        self.unconfirmed.job.cancel()
+        self.replaced.job.cancel()
+
     def _describe_remedy_by_hand(self, incident: Incident) -> str:
         """Returns the commands that heal an incident which is not open, and so has no quarantine."""
         text = ", then ".join(self._healing_commands([incident], must_stop=True))

@@ -43,7 +43,6 @@ class CurveFeed:
     """
 
     def __init__(self, node: Node, link: PoolLink) -> None:
-        # The daemon's loop closes this job when it stops.
         self.job = Job("hit-rate curve")
         self._node = node
         self._link = link
@@ -117,6 +116,9 @@ class CurveFeed:
         take = self._reader is None or self._reader.unread_bytes >= (1 if due else BUSY_BYTES)
         if take or self._is_prediction_due():
             self.job.start(self._sample_and_predict, take=take)
+
+    async def close(self) -> None:
+        await self.job.close()
 
     def _drop_model(self) -> None:
         """Discards the model, and resets the curve to "little-traffic"."""

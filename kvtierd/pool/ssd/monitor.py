@@ -11,6 +11,7 @@ from collections.abc import Callable
 import structlog
 
 from kvtierd.base.clock import monotonic_seconds
+from kvtierd.base.problems import Problem
 from kvtierd.base.tasks import Job
 from kvtierd.errors import KvtierError
 from kvtierd.host.disks import inspect_disk, is_same_disk
@@ -20,6 +21,7 @@ from kvtierd.observe.snapshot import Snapshot
 from kvtierd.plan.model import SsdDisk, UnitSpec
 from kvtierd.plan.pool.disks import why_not_usable
 from kvtierd.pool.link import PoolLink
+from kvtierd.pool.ssd.report import ssd_problems
 from kvtierd.units.unit_state import UnitState
 
 log = structlog.get_logger(__name__)
@@ -79,6 +81,10 @@ class SsdMonitor:
         if view is not None and view.state not in {UnitState.BACKOFF, UnitState.FAILED}:
             self._starting_units.add(spec.id)
         return f"waits for the check of {', '.join(spec.disks)}"
+
+    def problems(self) -> list[Problem]:
+        observed = self._snapshot()
+        return ssd_problems(observed) if observed.has_ssd else []
 
     def run_round(self) -> None:
         """Counts the holders' crashes, and starts the due check of disks or SSD thresholds in the background.

@@ -1,6 +1,7 @@
 """A step of the round that raises fails alone and by name, and the table orders the status and the shutdown."""
 
 import dataclasses
+from types import SimpleNamespace as Part
 from unittest import mock
 
 import pytest
@@ -173,12 +174,29 @@ def test_a_repeated_name_or_a_later_need_is_refused(table, first):
         table.fill([first, Component(name="b")])
 
 
+@pytest.mark.parametrize(
+    "component",
+    [
+        Component(name="misspelt", part=Part(problem=list), topic=Topic.POOL),
+        Component(name="without-topic", part=Part(notes=list)),
+        Component(name="without-part", close_stage=CloseStage.POOL),
+        Component(name="without-stage", part=Part(close=mock.AsyncMock())),
+    ],
+    ids=lambda component: component.name,
+)
+def test_an_entry_that_does_not_fit_its_part_is_refused(table, component):
+    with pytest.raises(ValueError, match=component.name):
+        table.fill([component])
+
+
 def test_problems_are_listed_worst_first_although_one_component_raises(table):
     table.fill(
         [
-            Component(name="a", topic=Topic.POOL, problems=lambda: [Problem("a.mild", ""), None]),
-            Component(name="b", topic=Topic.UNITS, problems=mock.Mock(side_effect=ValueError())),
-            Component(name="c", topic=Topic.WRONG_BLOCKS, problems=lambda: [Problem("c.worst", "")]),
+            Component(name="a", topic=Topic.POOL, part=Part(problems=lambda: [Problem("a.mild", "")])),
+            Component(name="b", topic=Topic.UNITS, part=Part(problems=mock.Mock(side_effect=ValueError()))),
+            Component(
+                name="c", topic=Topic.WRONG_BLOCKS, part=Part(problems=lambda: [Problem("c.worst", "")])
+            ),
         ]
     )
     for _ in range(tasks.REPEATED_FAILURES):
@@ -190,17 +208,32 @@ async def test_all_work_is_cancelled_first_and_a_failed_close_keeps_nothing_open
     calls = mock.Mock(close_late=mock.AsyncMock(), close_early=mock.AsyncMock(side_effect=OSError()))
     table.fill(
         [
-            Component(name="late", close=calls.close_late, close_stage=CloseStage.BACKEND),
-            Component(name="early", close=calls.close_early),
-            Component(name="work", cancel=calls.cancel),
+            Component(name="late", part=Part(close=calls.close_late), close_stage=CloseStage.BACKEND),
+            Component(name="early", part=Part(close=calls.close_early), close_stage=CloseStage.CALLERS),
+            Component(name="work", part=Part(cancel=calls.cancel)),
         ]
     )
     await table.close()
     assert calls.mock_calls == [mock.call.cancel(), mock.call.close_early(), mock.call.close_late()]
 
 
+async def test_a_job_is_cancelled_unless_its_part_ends_it(table):
+    """A second cancellation would end the job's wait for a thread that still writes."""
+    calls = mock.Mock(close=mock.AsyncMock())
+    closing = Part(job=calls.closed_job, close=calls.close)
+    table.fill(
+        [
+            Component(name="plain", part=Part(job=calls.job)),
+            Component(name="cancelling", part=Part(job=calls.cancelled_job, cancel=calls.cancel)),
+            Component(name="closing", part=closing, close_stage=CloseStage.CALLERS),
+        ]
+    )
+    await table.close()
+    assert calls.mock_calls == [mock.call.job.cancel(), mock.call.cancel(), mock.call.close()]
+
+
 def test_a_component_is_closed_before_those_that_it_calls():
-    stages = {each.name: each.close_stage for each in COMPONENTS if each.close}
+    stages = {each.name: each.close_stage for each in COMPONENTS if each.close_stage}
     chain = ["policy", "observer", "gateway", "membership", "engines", "tier", "supervisor", "backend"]
     in_chain = [stages[name] for name in chain]
     assert in_chain == sorted(set(in_chain))

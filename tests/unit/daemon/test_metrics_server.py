@@ -7,6 +7,7 @@ import json
 import socket
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,11 +17,12 @@ from kvtierd.base.problems import Problem
 from kvtierd.base.wording import with_unit_names
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.control.messages import message_dict
-from kvtierd.daemon.component_table import Component, ComponentTable
+from kvtierd.daemon.component_table import Component, ComponentTable, Topic
 from kvtierd.daemon.export import server as server_module
 from kvtierd.daemon.export.server import MetricsServer
+from kvtierd.daemon.node_parts import PlanPart
 from kvtierd.daemon.report import PolicyDecisions
-from kvtierd.daemon.status import StatusCollector, plan_problems
+from kvtierd.daemon.status import StatusCollector
 from kvtierd.daemon.verbs.service import NodeVerbs
 from kvtierd.engines.identity import IdentityController
 from kvtierd.engines.multi_host import MultiHostEngines
@@ -63,9 +65,8 @@ class ServerDriver:
         monkeypatch.setattr(server_module, "unix_seconds", lambda: 1e9)
         self.node = make_node(directory, plan_problem=Problem("a.b", "a problem"))
         table = ComponentTable()
-        table.fill(
-            [Component(name="plan", problems=lambda: plan_problems(self.node, ""), notes=lambda: ["a note"])]
-        )
+        part = SimpleNamespace(problems=PlanPart(self.node, "").problems, notes=lambda: ["a note"])
+        table.fill([Component(name="plan", part=part, topic=Topic.PLAN)])
         self.status = StatusCollector(
             node=self.node,
             table=table,
@@ -207,7 +208,6 @@ async def test_the_page_has_the_units_problems_and_notes_of_the_status(server: S
     supervisor.change("kvtier-engine-a", last_lines=("a prompt",))
     supervisor.show("kvtier-meta-main", "stopped")
     supervisor.is_suspended = lambda unit: unit == "kvtier-meta-main"
-    server.status.keys.notes = ["a note"]
     server.status.observer.build_snapshot = lambda: Snapshot(0.0, "", problems=("hits is -1",))
     unused = dict.fromkeys(("pool", "gateway", "operations", "l3", "hit_proofs", "reload", "preview"))
     port = free_port()

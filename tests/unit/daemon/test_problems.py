@@ -7,7 +7,7 @@ import pytest
 
 from kvtierd.base.events import EventLog
 from kvtierd.base.problems import distinct_lines
-from kvtierd.daemon.status import blocked_restart_problems
+from kvtierd.daemon.restarts import blocked_restart_problems
 from kvtierd.daemon.storage import StorageWatch
 from kvtierd.daemon.unit_problems import partial_stop_problems, unit_problems
 from kvtierd.node.restart_queue import Restart, WaitReason

@@ -12,8 +12,8 @@ import structlog
 from kvtierd.base import tasks
 from kvtierd.control.handlers import shielded
 from kvtierd.daemon import loop
+from kvtierd.daemon.node_parts import MAX_FAILING_TASKS
 from kvtierd.daemon.notify import configure_logging
-from kvtierd.daemon.status import MAX_FAILING_TASKS
 from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.settings import Settings
 from kvtierd.units.backend import UnitBackend

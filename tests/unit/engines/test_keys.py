@@ -163,7 +163,7 @@ async def test_two_versions_are_not_different_weights(lab):
     await lab.adopt_from_0_6(D)
     await lab.start(P)
     assert (await lab.settle(), lab.node.restarts.requests, lab.keeper.problems()) == ([], [], [])
-    assert lab.keeper.notes[0].endswith(f"at a restart: {D} on a")
+    assert lab.keeper.notes()[0].endswith(f"at a restart: {D} on a")
     lab.write("new", P, D)  # but new weights are seen across versions
     await lab.start(P)
     assert D in await lab.settle()

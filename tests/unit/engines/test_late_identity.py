@@ -49,12 +49,12 @@ async def test_a_guarded_engine_starts_at_once_and_is_hashed_when_it_has_loaded(
     await lab.settle()
     assert (lab.reads, lab.identity_for_guard(OTHER)) == ([], None)
     assert lab.keeper.why_pending(OTHER) == "it has no pool until its weights are hashed (0% of 48.88 KiB)"
-    assert lab.keeper.notes == [f"{OTHER} has no pool until its weights are hashed (0% of 48.88 KiB)"]
+    assert lab.keeper.notes() == [f"{OTHER} has no pool until its weights are hashed (0% of 48.88 KiB)"]
 
     lab.store.unproven_loads.clear()
     await lab.settle()
     assert lab.identity_for_guard(OTHER)
-    assert (lab.keeper.notes, lab.keeper.why_pending(OTHER), lab.node.restarts.requests) == ([], "", [])
+    assert (lab.keeper.notes(), lab.keeper.why_pending(OTHER), lab.node.restarts.requests) == ([], "", [])
 
 
 async def test_the_keys_are_the_same_however_the_identity_comes(lab):
@@ -121,7 +121,7 @@ async def test_a_lost_record_is_named(lab):
     lab.start_daemon()
     await lab.settle()
     assert lab.identity_for_guard(OTHER) is None
-    assert "kvtierctl restart engine-other" in lab.keeper.notes[0]
+    assert "kvtierctl restart engine-other" in lab.keeper.notes()[0]
 
 
 @pytest.mark.parametrize("is_guarded", [False, True])
@@ -139,7 +139,7 @@ async def test_an_engine_without_keys_never_waits(lab):
     await lab.start(P)
     assert lab.reads == []
     await lab.settle()
-    assert (lab.keeper.local_keys[0].loaded_v3 != "", lab.keeper.notes) == (True, [])
+    assert (lab.keeper.local_keys[0].loaded_v3 != "", lab.keeper.notes()) == (True, [])
 
 
 @pytest.mark.parametrize("operator_detaches", [False, True])

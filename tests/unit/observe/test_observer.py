@@ -74,7 +74,7 @@ async def test_one_step_brings_it_all_together(host, clock, tmp_path):
     assert snapshot.host.room_bytes == 600 * 1024 - 7
     assert snapshot.host.holders == ("kvtier-pool-extra",)
     assert observer.snapshot is snapshot
-    assert observer.problems == {}
+    assert observer.faults == {}
     await observer.close()
 
 
@@ -181,7 +181,7 @@ async def test_a_source_that_raises_costs_its_own_part(host, clock):
     snapshot = await observer.step()
     assert snapshot.engines == ()
     assert snapshot.host is not None
-    assert observer.problems["engines"] == "RuntimeError: boom"
+    assert observer.faults["engines"] == "RuntimeError: boom"
     await observer.close()
 
 
@@ -250,5 +250,5 @@ async def test_the_log_is_followed_over_a_restart_of_kvtierd(host, clock, tmp_pa
 async def test_a_log_that_cannot_be_read_is_said(host, clock, tmp_path):
     observer = Observer(sources(pool=lambda: PoolSample("m", log_file=tmp_path)), view=host, clock=clock)
     await observer.step()
-    assert "regular file" in observer.problems["log"]
+    assert "regular file" in observer.faults["log"]
     await observer.close()

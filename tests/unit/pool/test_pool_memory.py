@@ -88,7 +88,7 @@ def test_the_free_pages_must_fall_by_the_pool_s_size(recovery, tmp_path, kernel,
     memory.run_round(node.plan)
     node.supervisor.show(unit.id, "starting", run="2")
     memory.run_round(node.plan)
-    assert memory.note == ""
+    assert memory.notes() == []
 
     kernel.use(taken_pages)
     node.supervisor.show(unit.id, run="2")
@@ -96,11 +96,11 @@ def test_the_free_pages_must_fall_by_the_pool_s_size(recovery, tmp_path, kernel,
     memory.run_round(node.plan)
     memory.run_round(node.plan)
     assert event_messages(node, "hugepages.unused") == [InOrder("1 GiB", "only")] * named
-    assert any("of hugepages" in note for note in [*filter(None, [memory.note])]) == named
+    assert any("of hugepages" in note for note in memory.notes()) == named
 
     node.supervisor.show(unit.id, "stopped", run="2", pid=None)
     memory.run_round(node.plan)
-    assert memory.note == ""
+    assert memory.notes() == []
 
 
 def test_a_pool_that_ran_before_the_daemon_is_not_blamed(recovery, tmp_path, kernel):
