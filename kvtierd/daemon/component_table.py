@@ -203,7 +203,7 @@ class ComponentTable:
         what = method_name.replace("_", " ")
         items: list[Any] = []
         for component in sorted(self.components, key=lambda component: component.topic or 0):
-            if method := component.find_method(method_name):
+            if (method := component.find_method(method_name)) is not None:
                 with survive_errors(f"list the {what} of {component.name}"):
                     items += filter(None, method())
         return items
@@ -213,10 +213,10 @@ class ComponentTable:
     async def close(self) -> None:
         """Cancels all background work, and then closes the components stage by stage."""
         for component in self.components:
-            if cancel := component.find_method("cancel"):
+            if (cancel := component.find_method("cancel")) is not None:
                 with survive_errors(f"cancel {component.name}"):
                     cancel()
         for component in sorted(self.components, key=lambda component: component.close_stage or 0):
-            if close := component.find_method("close"):
+            if (close := component.find_method("close")) is not None:
                 with survive_errors(f"close {component.name}"):
                     await close()
