@@ -57,7 +57,7 @@ async def test_the_version_is_the_one_that_is_installed_at_the_start(lab):
 async def test_what_cannot_be_named_shares_no_blocks_unless_its_id_is_stated(lab, weights):
     assert await lab.start_with(weights=(weights,)) != await lab.start_with(weights=(weights,))
     await lab.check_keys()
-    (note,) = lab.keeper.notes
+    (note,) = lab.keeper.notes()
     assert note.startswith(f"{OTHER} on a shares no blocks")
     stated = [await lab.start_with(weights=(weights,), stated=name) for name in ("v1", "v1", "v2")]
     assert stated[0] == stated[1] != stated[2]

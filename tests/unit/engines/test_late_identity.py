@@ -95,7 +95,7 @@ async def test_a_later_daemon_completes_it_only_for_unchanged_files(lab, is_edit
         lab.edit_row(OTHER)
     lab.start_daemon()
     await lab.settle()
-    late, notes = lab.identity_for_guard(OTHER), lab.keeper.notes
+    late, notes = lab.identity_for_guard(OTHER), lab.keeper.notes()
 
     await lab.start(OTHER)
     await lab.settle()
@@ -111,7 +111,7 @@ async def test_a_link_that_is_switched_to_files_with_equal_samples_spoils_the_ha
     link.unlink()
     link.symlink_to(lab.files[P].parent)
     await lab.settle()
-    (note,) = lab.keeper.notes
+    (note,) = lab.keeper.notes()
     assert "shares no blocks" in note
 
 
