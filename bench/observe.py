@@ -181,7 +181,7 @@ async def _cycles(url: str) -> Pairs:
         assert len(seen.pool.segments) == SEGMENTS
         assert 3600 in seen.pool.windows
         assert not seen.pool.problem
-        assert not observer.problems
+        assert not observer.faults
         await observer.close()
     return pairs
 
