@@ -135,7 +135,7 @@ class UnderKvtierd(Side):
     def __init__(self, node: RealNode, api: type[Server]) -> None:
         self.node = node
         _wait_until(self._main_pid, "the engine's first process")
-        plan = NodePlan.model_validate_json(node.client.get_plan(all_fields=True).plan_json)
+        plan = NodePlan.model_validate_json(node.client.get_plan().plan_json)
         (self.unit,) = (unit for unit in plan.units if unit.kind == "engine")
         self.server = api(node.engine_port, _find_flush_key_file(self.unit))
         self._pid = 0

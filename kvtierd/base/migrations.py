@@ -1,7 +1,7 @@
 """Converts what earlier releases have stored to today's shape, so that no other code sees an old one. Pure.
 
-All releases up to 0.6.0 wrote version 1, and after a downgrade 0.6.0 writes today's shape as version 1 again. So each
-migration leaves content of today's shape as it is.
+All releases up to 0.6.0 wrote version 1, also of today's shape after a downgrade. So each migration leaves content of
+today's shape as it is.
 
 Keep the imports light: the shim of a unit imports this.
 """
@@ -47,28 +47,6 @@ def _without_extra_holders(pool: Content) -> Content:
         "pending_bytes": pool.get("pending_bytes") or pool["capacity_bytes"],
         "pending_restart": True,
     }
-
-
-def complete_started_unit(started: Content, planned: Content) -> Content:
-    """Adds what releases up to 0.3.0 did not record at a start, from the plan's unit for the same settings."""
-    completed = dict(started)
-    if _has_whole_setup(planned) and not _has_whole_setup(started):
-        completed["setup"] = planned["setup"]
-    # The plan describes the engine that is installed now, so only its bad news is taken for the one that runs.
-    lacks_guard = _has_pool_guard(planned) and not _has_pool_guard(started)
-    may_ignore = lacks_guard or planned.get("on_failed_load") == "ignores"
-    if may_ignore and started.get("on_failed_load", "unknown") == "unknown":
-        completed["on_failed_load"] = "ignores"
-    return completed
-
-
-def _has_whole_setup(unit: Content) -> bool:
-    """Returns whether the unit's ``setup`` has more than the name that ``migrate_unit`` gives it."""
-    return bool((unit.get("setup") or {}).get("options"))
-
-
-def _has_pool_guard(unit: Content) -> bool:
-    return any(patch.get("guards_pool") for patch in unit.get("patches", ()))
 
 
 def drop_outdated_settings(applied: Content, made_by: str) -> Content:

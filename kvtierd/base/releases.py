@@ -10,13 +10,13 @@ from collections.abc import Mapping
 
 from kvtierd.base.problems import Problem, ProblemKind
 
-PREVIOUS_RELEASE = "0.6.0"
+PREVIOUS_RELEASE = "0.7.0"
 TOO_OLD = ProblemKind(
     "upgrade.too-old", "A program runs a release that this one cannot work with.", is_cluster_wide=True
 )
 _STEP = (
-    f"upgrade to {PREVIOUS_RELEASE} first, and restart the endpoint and the named units (a gateway with stop and"
-    " start); or run kvtierctl stop --all while the old kvtierd runs, install, and run kvtierctl start --all"
+    f"run {PREVIOUS_RELEASE} on all hosts first, and under it restart the endpoint, the engines, and the gateway (with"
+    " stop and start); or run kvtierctl stop --all while the old kvtierd runs, install, and run kvtierctl start --all"
 )
 
 

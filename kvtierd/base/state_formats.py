@@ -182,7 +182,7 @@ BOOT = StateFormat(
 )
 STARTED_SPEC = StateFormat(
     "started-*.json",
-    holds="the specification that a unit was started with",
+    holds="the specification and the release that a unit was started with",
     when_lost="the unit is probed and stopped as the plan in force says",
     migrations=(migrate_unit,),
 )

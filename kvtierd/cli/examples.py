@@ -51,9 +51,7 @@ EXAMPLES: dict[str, dict[str, str]] = {
         "See on any node who has changed what": "kvtierctl history",
         "The same from the CA's directory": "kvtierctl history --cluster",
     },
-    "revisions allow": {
-        "Let apply --cluster change this host, after an upgrade": "kvtierctl revisions allow"
-    },
+    "revisions allow": {"Let apply --cluster change this host": "kvtierctl revisions allow"},
     "revisions deny": {"Keep this host's settings as they are": "kvtierctl revisions deny"},
     "reload": {"Take the edited settings now, and restart the changed units later": "kvtierctl reload"},
     "conf check": {

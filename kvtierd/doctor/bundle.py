@@ -258,7 +258,7 @@ class _BundleCollector:
     async def _fetch_plan(self) -> Any:
         """Returns the daemon's plan as JSON values, or else that of ``_find_local_plan``."""
         try:
-            reply = await asyncio.to_thread(self._require_client().get_plan, all_fields=True)
+            reply = await asyncio.to_thread(self._require_client().get_plan)
         except KvtierError:
             return (await self._find_local_plan()).shown().model_dump(mode="json")
         return json.loads(reply.plan_json)

@@ -3,12 +3,11 @@
 An engine reads its weights again while a partner runs with others. It is restarted if it would then get other keys.
 
 ``WeightIds`` decide that, in two versions. Version 2 comes from samples, and is known at the start. Version 3 comes from
-all bytes, and may come later. While a partner's node has kvtierd 0.6, which knows only version 2, so do the keys.
+all bytes, and may come later. The keys have both.
 """
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterator
 
 from kvtierd.base.clock import monotonic_seconds
@@ -46,7 +45,6 @@ from kvtierd.plan.model import KeyPlan, NodePlan, UnitSpec
 from kvtierd.units.unit_state import UnitState
 
 SAMPLES = 2  # the version of identities that has only samples
-OTHER_VERSION = "another of its parts has keys of version 2"
 PARTNER_DIFFERS = (
     "another of its parts, or a prefill or decode engine of its model, has started with other keys"
 )
@@ -141,7 +139,7 @@ class IdentityController:
             argv = argv_without_pool(argv, driver)
         changed = spec.model_copy(update={"argv": argv, "planned_digest": spec.digest})
         # A guard replaces the provisional identity, so that the model's link is the same whenever the hash comes.
-        is_final = started.delivery == "start" or started.version == SAMPLES
+        is_final = started.delivery == "start"
         return fill_identity(changed, key_plan, started.in_keys if is_final else started.provisional)
 
     def run_round(self, plan: NodePlan) -> None:
@@ -161,7 +159,7 @@ class IdentityController:
         mismatches = {problem for spec in engines for problem in self._describe_weight_mismatches(spec)}
         self._problems = sorted(mismatches, key=lambda problem: problem.subject)
         for spec in engines:
-            if spec.kv_keys and (self._differing_versions(spec) or self._has_newer_version_than_a_part(spec)):
+            if spec.kv_keys and self._differing_versions(spec):
                 job = self._checks.setdefault(spec.id, Job(f"keys of {spec.id}"))
                 job.start(self._recheck_weights, spec, self._old_keys(spec.id) or spec.kv_keys)
 
@@ -193,38 +191,22 @@ class IdentityController:
     ) -> WeightsIdentity:
         """Returns the identity of a start now. It lacks ``in_keys`` if ``LateIdentities`` is to complete it."""
         sampled = read.sampled
-        started = WeightsIdentity(weights_v2=sampled.weights, shared_v2=self._shared_id(spec, SAMPLES))
         own_samples = sampled.weights or make_private_id()
-        if self._needs_version_2(spec):
-            started.version = SAMPLES
-            started.in_keys = short_hash(own_samples, started.shared_v2, sampled.options_v2)
-            started.delivery = "guard" if delivery == "guard" else "start"
-            started.problem = sampled.problem
-            started.by_name = (
-                not key_plan.stated and not set(key_plan.weights) <= sampled.sources.files.keys()
-            )
-            return started
-        started.version = VERSION
-        started.provisional = short_hash(own_samples, started.shared_v2, sampled.options, read.engine)
-        started.weights_v3 = UNNAMED_WEIGHTS if read.problem else read.whole_id
-        started.problem = read.problem
+        shared_samples = self._shared_id(spec, SAMPLES)
+        started = WeightsIdentity(
+            weights_v2=sampled.weights,
+            shared_v2=shared_samples,
+            weights_v3=UNNAMED_WEIGHTS if read.problem else read.whole_id,
+            version=VERSION,
+            provisional=short_hash(own_samples, shared_samples, sampled.options, read.engine),
+            problem=read.problem,
+        )
         if not started.weights_v3:
             started.pending = PendingHash(keys=key_plan, user=spec.user, sources=sampled.sources)
         if started.pending or delivery == "guard":
             started.delivery = delivery
             return started
         return complete_identity(started, self._late.collect_reports(spec), make_private_id())
-
-    def _needs_version_2(self, spec: UnitSpec) -> bool:
-        """Returns whether a start now must get keys of version 2, for the sake of a partner."""
-        # However old the report is: a partner's daemon may be down while its engine runs.
-        partners = self._partners.keys_of(spec, math.inf)
-        knows_only_version_2 = any(_knows_only_version_2(keys) for _, keys in partners)
-        # Prefill and decode engines restart one by one, so following each other would keep them at version 2 for ever.
-        has_part_with_version_2 = any(
-            keys.runs_with_version_2 for _, keys in self._partners.keys_of_parts(spec)
-        )
-        return knows_only_version_2 or has_part_with_version_2
 
     def _begin_load_check(
         self, spec: UnitSpec, key_plan: KeyPlan, read: ReadWeights, started: WeightsIdentity
@@ -305,17 +287,7 @@ class IdentityController:
         for version in self._differing_versions(spec):
             if self._shared_id(spec, version) not in {"", keys.weight_ids(version).running}:
                 return PARTNER_DIFFERS
-        return OTHER_VERSION if self._has_newer_version_than_a_part(spec) else None
-
-    def _has_newer_version_than_a_part(self, spec: UnitSpec) -> bool:
-        """Returns whether this part has started with keys of version 3, not knowing of a part with version 2."""
-        keys = self._keys_of(spec)
-        if not keys.running_v2 or keys.version != str(VERSION):
-            return False
-        return any(
-            name in self._node.spanned_nodes(spec) and partner.unit == spec.id and partner.runs_with_version_2
-            for name, partner in self._partners.keys_of(spec)
-        )
+        return None
 
     def _differing_versions(self, spec: UnitSpec) -> set[int]:
         """Returns the identity versions in which a partner runs with another id. Partners without an id do not count."""
@@ -370,13 +342,11 @@ class IdentityController:
         if not has_identity:
             return stopped._replace(unchecked=spec.plugin or "", stated=planned.kv_keys.stated)
         return between_runs._replace(
-            version=str(SAMPLES if at_start.version == SAMPLES else VERSION),
             running_v2=at_start.shared_v2,
             loaded_v2=at_start.weights_v2,
             running_v3=at_start.shared_v3,
-            # Nobody waits for the hash of a run that is to have none.
+            # Nobody waits for the hash of a run whose record is lost.
             loaded_v3=at_start.weights_v3 if at_start.version == VERSION else NO_IDENTITY,
-            unchecked=at_start.in_keys if at_start.by_name else "",
             problem=at_start.problem,
         )
 
@@ -384,8 +354,3 @@ class IdentityController:
 def _are_different(own_id: str, other_id: str) -> bool:
     """Returns whether both ids are known, and differ."""
     return bool(own_id and other_id) and own_id != other_id
-
-
-def _knows_only_version_2(keys: EngineKeys) -> bool:
-    """Returns whether the engine's node lacks version 3. One that has it sets ``loaded_v3`` wherever it says version 2."""
-    return keys.version != str(VERSION) and not keys.loaded_v3

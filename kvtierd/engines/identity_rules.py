@@ -27,7 +27,7 @@ class PartnerReports:
 
     def list_contributors(self) -> KeysByNode:
         """Returns the parts and the running prefill engines whose hashes the engine's keys must cover."""
-        running_prefill = [(name, keys) for name, keys in self.prefill if _runs_with_hash(keys)]
+        running_prefill = [(name, keys) for name, keys in self.prefill if _is_running(keys)]
         return [
             (name, keys) for name, keys in (*self.parts, *running_prefill) if keys.loaded_v3 != NO_IDENTITY
         ]
@@ -80,11 +80,10 @@ def why_not_save(started: WeightsIdentity, reports: PartnerReports) -> str | Non
     if not started.covered_v3:
         return None  # no other engine gets its blocks
     for name, keys in reports.list_contributors():
-        if _runs_with_hash(keys) and keys.loaded_v3 not in started.covered_v3:
+        if _is_running(keys) and keys.loaded_v3 not in started.covered_v3:
             return f"while {keys.unit} on {name} runs with weights that are not known to be those in its keys"
     return None
 
 
-def _runs_with_hash(keys: EngineKeys) -> bool:
-    """Returns whether the engine runs, and has hashed its weights or is to do so."""
-    return keys.version == str(VERSION) and bool(keys.running_v2 or keys.loaded_v3)
+def _is_running(keys: EngineKeys) -> bool:
+    return bool(keys.running_v2 or keys.loaded_v3)

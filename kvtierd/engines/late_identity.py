@@ -25,7 +25,6 @@ from kvtierd.host.weight_readers import WeightFiles
 from kvtierd.node.state import Node
 from kvtierd.node.stores.detached_engines import WEIGHTS_HASH
 from kvtierd.node.stores.identities import (
-    VERSION,
     IdentityStore,
     PendingHash,
     WeightsIdentity,
@@ -180,15 +179,14 @@ class LateIdentities:
     def _deliver_to_guard(self, spec: UnitSpec, started: WeightsIdentity) -> str | None:
         """Writes or removes the guard's file, and returns why the engine does not have all of the pool, or ``None``."""
         reports = self.collect_reports(spec)
-        is_private = started.version == VERSION and not started.covered_v3
+        is_private = not started.covered_v3
         if is_private and reports.parts:
             # Each part would have keys of its own, and fail to load what another has found.
             return "has no pool, since the weights of one of its parts cannot be named"
-        if self._partners.unheard_nodes(spec) and started.version == VERSION:
+        if self._partners.unheard_nodes(spec):
             return None  # this daemon is new, and leaves the file as the last one had it
         why = why_not_save(started, reports)
-        provisional = started.provisional  # "" in version 2, whose keys stay as they are
-        text = format_identity_file(provisional, started.in_keys if provisional else "")
+        text = format_identity_file(started.provisional, started.in_keys)
         try:
             self._update_file(spec, "" if why else text)
         except (OSError, StateError) as error:

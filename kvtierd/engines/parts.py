@@ -37,7 +37,7 @@ class EngineParts:
     def find_part(self, name: str, unit: str) -> EnginePart | None:
         """Returns the part of the engine ``unit`` that the node ``name`` has last reported.
 
-        Returns ``None`` if that part is stopped, or if the node is silent or too old to report its parts.
+        Returns ``None`` if that part is stopped, or if the node is silent.
         """
         facts = self._node.membership.peer_facts(FRESH_SECONDS).get(name)
         return next((part for part in facts.engine_parts if part.unit == unit), None) if facts else None

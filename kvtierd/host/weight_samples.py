@@ -177,7 +177,7 @@ def describe_file(path: Path, fingerprints_by_stamp: dict[str, str]) -> tuple[st
 
 def main() -> None:
     """Reads the request from stdin, becomes its user, and prints a JSON line for each of the models' files."""
-    paths, fingerprints_by_stamp, ids, *version = json.load(sys.stdin)
+    paths, fingerprints_by_stamp, ids = json.load(sys.stdin)
     # The user changes only after the imports, so that the engine's user needs no access to kvtierd's code.
     if ids:
         uid, gid, *groups = ids
@@ -189,9 +189,7 @@ def main() -> None:
             files = model_files(Path(path))
             results = readers.map(lambda file: describe_file(file, fingerprints_by_stamp), files.values())
             for name, description in zip(files, results, strict=True):
-                line = [path, name, *description]
-                # A daemon of 0.6 names a version, and runs this program between an upgrade and its own restart.
-                print(json.dumps(line[:4] if version else line), flush=True)
+                print(json.dumps([path, name, *description]), flush=True)
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ from kvtierd.node.stores.applied_settings import AppliedSettings
 from kvtierd.node.stores.detached_engines import WEIGHTS_GUARD, WEIGHTS_HASH, DetachedEngines
 from kvtierd.node.stores.guard_reports import GuardReports
 from kvtierd.node.stores.hit_proofs import HitProofs, ProofVerdict
-from kvtierd.node.stores.plan import migrate_with_plan
+from kvtierd.node.stores.plan import migrate_applied_settings
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.engines.pool_wait import spanned_nodes
 from kvtierd.plan.model import NodePlan, PoolPlan, UnitSpec
@@ -125,7 +125,7 @@ class Node:
     paused: str | None = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
-        migrate_with_plan(self.state_dir, self.runtime_dir)
+        migrate_applied_settings(self.state_dir)
         self.membership = Membership(lambda: self.settings, lambda: self.name)
         self.applied = AppliedSettings(self.state_dir, self.events.report_damaged_file)
         self.detached = DetachedEngines(self.state_dir / L3_DETACHED.name, self.events.report_damaged_file)

@@ -201,9 +201,7 @@ class KvInputs(Record):
         file_options: The names of the options that count in that file. NAME.KEY is one key of a table.
         revision: The model's branch, tag or commit, if it is on the hub.
         needs_pool: The engine cannot serve while its guard keeps the pool closed, so its start waits for the hash.
-        version_1: Has no effect.
-        version_2_options: ``options`` for keys of version 2, which partners on a node with kvtierd 0.6 need.
-            ``None``: they are the same.
+        version_1, version_2_options: Have no effect.
     """
 
     weights: tuple[str, ...] = ()

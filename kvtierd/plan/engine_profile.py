@@ -15,12 +15,7 @@ from kvtierd.plan.record import Record
 
 NO_OBJECT: Final = "None"  # vLLM's value for an option that takes a JSON object and is to have none
 STORE_CONNECTORS: Final = frozenset(
-    {
-        "AscendStoreConnector",
-        "GuardedAscendStoreConnector",
-        "MooncakeConnectorStoreV1",
-        "MooncakeStoreConnectorV1",
-    }
+    {"AscendStoreConnector", "MooncakeConnectorStoreV1", "MooncakeStoreConnectorV1"}
 )
 """The names that vllm-ascend's pool connector has had in different releases."""
 # vllm-ascend reads these among a connector's options, but not in the connectors' code, where a profile's keys are from.
@@ -32,7 +27,7 @@ class EngineOption(Record):
 
     Attributes:
         names: All its names, with their dashes.
-        accepts: Empty if it takes no value. Its items mean nothing; the previous release needs "word" among them.
+        accepts: Empty if it takes no value. Its items mean nothing.
         choices: The only values it takes, where it says so.
         count: How many values, as argparse has it ("+", "*", "?", "2"); "": one.
         default: Its default, if that is a scalar.

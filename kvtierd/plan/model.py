@@ -260,8 +260,6 @@ class KeyPlan(Record):
     file_options: tuple[str, ...] = Field(default=(), exclude_if=lambda value: not value)
     revision: str = Field(default="", exclude_if=lambda value: not value)
     needs_pool: bool = Field(default=False, exclude_if=lambda value: not value)
-    # ``options`` for an identity of version 2, where they differ.
-    version_2_options: str = Field(default="", exclude_if=lambda value: not value)
     engine_version: str = Field(default="", exclude_if=lambda value: not value)
     # Where that was found, since it may be upgraded before a start: an interpreter and its package, or an image's id.
     version_package: tuple[str, str] | None = Field(default=None, exclude_if=lambda value: not value)

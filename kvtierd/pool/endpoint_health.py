@@ -94,7 +94,7 @@ def endpoint_notes(status: EndpointStatus, node_name: str, drain_actions: Sequen
     if status.drains and status.draining_seconds < LONG_DRAIN_SECONDS:
         notes.append(f"lookups miss for now: {_describe_drain(drain_actions)}")
     gate = status.gate
-    is_busy = gate.on and (gate.load or 0.0) >= BUSY_GATE_LOAD
+    is_busy = gate.on and gate.load >= BUSY_GATE_LOAD
     if is_busy:
         notes.append(
             f"the reuse gate's thread on the master {node_name} is {'full' if gate.is_full else 'over half busy'};"

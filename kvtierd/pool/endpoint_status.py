@@ -57,7 +57,7 @@ class GateStatus(BaseModel, frozen=True):
     Attributes:
         off_reason: Why it has turned itself off, or "".
         was_overloaded: It has done so because its thread stayed full.
-        load: The share of the last seconds in which that thread was busy; ``None`` if the endpoint does not say.
+        load: The share of the last seconds in which that thread was busy.
         doubt_reason: Why the pool may hold wrong blocks and must be purged, or "".
         ranks: Those whose providers have a link.
         replaying: The providers that have not finished their replay.
@@ -67,7 +67,7 @@ class GateStatus(BaseModel, frozen=True):
     on: bool = False
     off_reason: str = ""
     was_overloaded: bool = False
-    load: float | None = None
+    load: float = 0.0
     doubt_reason: str = ""
     has_seen_ssds: bool = False
     refused_saves: int = 0
@@ -81,7 +81,7 @@ class GateStatus(BaseModel, frozen=True):
     @property
     def is_full(self) -> bool:
         """Whether its own thread, and not a provider, is what saves wait for."""
-        return self.on and (self.load or 0.0) >= FULL_LOAD
+        return self.on and self.load >= FULL_LOAD
 
 
 class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
@@ -110,9 +110,7 @@ class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
     epoch_seen: int = 0
     reachable: bool = Field(True, validation_alias=AliasPath("backend", "reachable"))
     last_error: str | None = Field(None, validation_alias=AliasPath("backend", "last_error"))
-    handshake_timed_out: bool | None = Field(
-        None, validation_alias=AliasPath("backend", "handshake_timed_out")
-    )
+    handshake_timed_out: bool = Field(False, validation_alias=AliasPath("backend", "handshake_timed_out"))
     meta_instance: str | None = Field(None, validation_alias=AliasPath("backend", "life"))
     survivors_expected: int = Field(0, validation_alias=AliasPath("survivors", "expected"))
     survivors_back: int = Field(0, validation_alias=AliasPath("survivors", "back"))
@@ -145,10 +143,7 @@ class EndpointStatus(BaseModel, frozen=True, populate_by_name=True):
     def meta_ignores_handshakes(self) -> bool:
         """Whether this node's own MetaService has its port open, but answers no new client."""
         is_local = self.target is not None and "peer" not in self.target
-        timed_out = self.handshake_timed_out
-        if timed_out is None:  # an endpoint of 0.6.0 has only these words for it
-            timed_out = (self.last_error or "").endswith("does not answer a handshake")
-        return is_local and not self.reachable and timed_out
+        return is_local and not self.reachable and self.handshake_timed_out
 
     @property
     def linked_ranks(self) -> tuple[int, ...]:

@@ -46,7 +46,7 @@ CONFLICT = ProblemKind(
 )
 NOT_TAKEN = ProblemKind(
     "revision.not-taken",
-    "A peer answers, but does not take the revision: it runs 0.6.0, or trusts another CA.",
+    "A peer answers, but does not take the revision, as when it trusts another CA.",
     is_cluster_wide=True,
 )
 _SIGN_AGAIN = "kvtierctl apply --cluster"

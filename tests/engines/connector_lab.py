@@ -272,7 +272,7 @@ class Engine(EngineClient):
 
     @property
     def planned(self) -> UnitSpec:
-        plan = NodePlan.model_validate_json(self.node.client.get_plan(all_fields=True).plan_json)
+        plan = NodePlan.model_validate_json(self.node.client.get_plan().plan_json)
         return plan.unit(self.unit.id)
 
     @property
@@ -345,7 +345,7 @@ class ConnectorLab:
         self.cluster.close()
 
     def find_notes(self, code: str) -> list[str]:
-        plan = NodePlan.model_validate_json(self.node.client.get_plan(all_fields=True).plan_json)
+        plan = NodePlan.model_validate_json(self.node.client.get_plan().plan_json)
         return [note.message for note in plan.notes if note.code == code]
 
     def wait_ready(self, *, tolerated_problems: tuple[str, ...] = ()) -> None:

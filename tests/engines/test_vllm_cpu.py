@@ -70,7 +70,7 @@ def node() -> Iterator[RealNode]:
 
 @pytest.fixture(scope="module")
 def engine(node: RealNode) -> Client:
-    plan = NodePlan.model_validate_json(node.client.get_plan(all_fields=True).plan_json)
+    plan = NodePlan.model_validate_json(node.client.get_plan().plan_json)
     (flush,) = plan.unit(f"kvtier-engine-{ENGINE}").talk.flush["L1"]
     return Client(node.engine_port, flush.bearer_file)
 

@@ -209,7 +209,7 @@ def test_the_next_daemon_knows_the_key_and_one_after_an_upgrade_restarts_nothing
 def test_no_digest_of_a_key_is_shown_or_stored_elsewhere(node, key_file, tmp_path):
     record = node.directory / "run" / GATEWAY_ACCESS.name
     digests = set(json.loads(record.read_text())["digests"].values())
-    plan = node.client.get_plan(all_fields=True).plan_json
+    plan = node.client.get_plan().plan_json
     key_file.write_text(NEW)
     verbs = [("status",), ("apply", "--dry-run"), APPLY, ("status",), ("plan",), ("why",), ("events",)]
     shown = [node.kvtierctl(*verb, "--json").stdout for verb in verbs]
@@ -227,7 +227,7 @@ def test_no_digest_of_a_key_is_shown_or_stored_elsewhere(node, key_file, tmp_pat
     assert (len(digests), record.stat().st_mode & 0o777) == (2, 0o600)
     everything = "".join([*shown, *stored, node.log()])
     assert [word for word in (OLD, NEW, *(digest[:10] for digest in digests)) if word in everything] == []
-    assert node.client.get_plan(all_fields=True).plan_json == plan, "nor is anything derived from it"
+    assert node.client.get_plan().plan_json == plan, "nor is anything derived from it"
 
 
 def test_keys_of_teams_and_engines_are_replaced_under_traffic_without_a_failed_request(tmp_path, monkeypatch):

@@ -339,7 +339,7 @@ def _resolve_managed_engine(
     from kvtierd.plugins import load_plugins
 
     with connect(settings, socket) as client:
-        plan = NodePlan.from_stored(json.loads(client.get_plan(all_fields=True).plan_json))
+        plan = NodePlan.from_stored(json.loads(client.get_plan().plan_json))
         status = client.status()
 
     def restart_and_await_ready(unit: str) -> None:

@@ -127,11 +127,6 @@ class EngineKeys(NamedTuple):
         """The id of the samples in the engine's keys. Engines with different ids share no blocks."""
         return self.running_v2
 
-    @property
-    def runs_with_version_2(self) -> bool:
-        """Whether the engine runs with keys that have only samples of its weights."""
-        return self.version == "2" and bool(self.running_v2)
-
     def weight_ids(self, version: int) -> WeightIds:
         """Returns the ids of the running, loaded and on-disk weights in this version of identities."""
         if version == 2:
@@ -363,18 +358,12 @@ def _describe_differing_settings(mine: NodeFacts, theirs: NodeFacts) -> list[str
 
 
 def key_notes(engines: list[tuple[str, EngineKeys]]) -> list[str]:
-    """Returns notes on engines whose keys have a problem, that share no blocks, or whose keys may clash.
+    """Returns notes on engines whose keys have a problem or may clash.
 
     ``engines`` pairs each engine's node name with its keys.
     """
     keys_by_engine = {f"{keys.unit} on {node}": keys for node, keys in engines}
     notes = [f"{name} {keys.problem}" for name, keys in keys_by_engine.items() if keys.problem]
-    old = [name for name, keys in keys_by_engine.items() if keys.runs_with_version_2]
-    has_new_keys = any(keys.running_v3 for keys in keys_by_engine.values())
-    if old and has_new_keys:
-        notes.append(
-            f"engines with old and new keys share no blocks; these get new keys at a restart: {', '.join(old)}"
-        )
     for unchecked in sorted({keys.unchecked for keys in keys_by_engine.values()} - {""}):
         # An engine without a ``weights_id`` gets its own name in that place, so that it matches no other.
         stated = {

@@ -250,7 +250,7 @@ class PeerLink:
     async def exchange_revision(self, body: bytes, timeout_seconds: float) -> bytes:
         """Sends this node's offer and returns the peer's. Raises ``ClusterError``.
 
-        A failure is not recorded as the link's problem: all else works with a peer that does not know the call.
+        A failure is not recorded as the link's problem, which the heartbeats keep up to date.
         """
         request = pb.RevisionRequest(cluster=self._cluster, sender=self._node, body=body)
         methods = await self._ensure_stub()
@@ -334,7 +334,7 @@ class PeerLink:
     ) -> bytes | ClusterError:
         """Has the peer run a control call, and returns the serialized reply or the error that the peer has sent.
 
-        Raises ``ClusterError`` if the peer cannot be asked: ``cluster.unsupported`` if its release lacks the call.
+        Raises ``ClusterError`` if the peer cannot be asked.
 
         A call that ``waits`` may last an hour. It gets a connection of its own, so that it takes no stream from an
         election, and outlasts a renewed certificate.
@@ -372,13 +372,6 @@ class PeerLink:
                 if len(reply) > MAX_REPLY_BYTES:
                     raise malformed_error(f"a reply of more than {MAX_REPLY_BYTES} bytes")
         except grpc.aio.AioRpcError as error:
-            if error.code() == grpc.StatusCode.UNIMPLEMENTED:  # no fault of the link
-                raise ClusterError(
-                    f"{self.name} cannot be asked from another node",
-                    why="its kvtierd is older than this one",
-                    hint=f"run the command on {self.name}, or upgrade that node",
-                    code="cluster.unsupported",
-                ) from None
             raise self._record_failure("Forward", error, timeout_seconds) from None
         except asyncio.CancelledError:
             self._raise_if_link_closed()
@@ -621,11 +614,7 @@ def body_of(reply: pb.RevisionReply) -> bytes:
 
 
 def describe_failed_revision_call(peer: str, error: Any, timeout_seconds: float) -> ClusterError:
-    """Returns the error of a call about revisions, which 0.6.0 does not know."""
-    if error.code() == grpc.StatusCode.UNIMPLEMENTED:
-        return ClusterError(
-            "its kvtierd is too old for revisions", hint="upgrade it", code="revision.unsupported"
-        )
+    """Returns the error of a call about revisions that has got no reply."""
     code, _, why = classify_rpc_error(error, timeout_seconds)
     return ClusterError(why, hint=f"see kvtierctl peers on {peer}", code=code)
 

@@ -20,8 +20,8 @@ class ClientMethods:
     def status(self) -> pb.StatusReply:
         return self._call("Status", pb.StatusRequest())
 
-    def get_plan(self, all_fields: bool | None = None) -> pb.GetPlanReply:
-        return self._call("GetPlan", pb.GetPlanRequest(all_fields=all_fields))
+    def get_plan(self) -> pb.GetPlanReply:
+        return self._call("GetPlan", pb.GetPlanRequest())
 
     def reload(self, restart_changed: bool | None = None, retired_names: list[str] | None = None) -> pb.ReloadReply:
         return self._call("Reload", pb.ReloadRequest(restart_changed=restart_changed, retired_names=retired_names))

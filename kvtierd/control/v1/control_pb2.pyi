@@ -934,10 +934,8 @@ class HaltedRestart(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., why: _Optional[str] = ...) -> None: ...
 
 class GetPlanRequest(_message.Message):
-    __slots__ = ("all_fields",)
-    ALL_FIELDS_FIELD_NUMBER: _ClassVar[int]
-    all_fields: bool
-    def __init__(self, all_fields: _Optional[bool] = ...) -> None: ...
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class GetPlanReply(_message.Message):
     __slots__ = ("plan_json",)

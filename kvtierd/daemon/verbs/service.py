@@ -142,7 +142,7 @@ class NodeVerbs:
         return status_message(self._status.read())
 
     @verb("GetPlan")
-    def get_plan(self, *, all_fields: bool) -> pb.GetPlanReply:
+    def get_plan(self) -> pb.GetPlanReply:
         """Returns the plan in force as JSON, with secrets redacted. Raises ``PlanError`` if there is none."""
         if self._node.plan is None:
             raise PlanError("no plan is in force", hint="kvtierctl status says why", code="plan.none")

@@ -10,7 +10,7 @@ from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.files import is_file_up_to_date, write_atomic
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job, run_shielded, suppress_and_log, write_in_thread
-from kvtierd.base.wording import join_names, unit_name
+from kvtierd.base.wording import join_names
 from kvtierd.endpoint.connect.accounts import ACCOUNTS_FILE_NAME, PoolAccounts
 from kvtierd.errors import KvtierError
 from kvtierd.host.packet_filter import is_in_force, run_nft
@@ -162,11 +162,6 @@ class PortFilter:
     def notes(self) -> Iterator[str]:
         if self.failure and self._node.plan is not None and self._node.plan.emulated:
             yield self._describe_failure().text
-        for unit in self._store.record.open_runs:
-            yield (
-                f"{unit_name(unit)} was started before the upgrade, so its own port answers without the gateway's key"
-                " until its next start; if clients use that port, name their networks in its allow_from"
-            )
 
     def cancel(self) -> None:
         self._admitted.cancel()
@@ -193,25 +188,13 @@ class PortFilter:
 
     def _update_record(self, plan: NodePlan) -> None:
         planned = list_closed_ports(self._node.settings, plan)
-        open_runs = self._find_open_runs(planned)
-        ports = [port for port in planned if port.unit not in open_runs]
-        ports += self._find_ports_of_old_settings(plan, planned)
+        ports = (*planned, *self._find_ports_of_old_settings(plan, planned))
         names = {peer.name for peer in self._node.settings.cluster.nodes}
         # Of any age: a peer's engines go on while its daemon is away.
         heard = self._node.membership.peer_facts(math.inf) if self._node.membership.is_clustered else {}
         peers = self._store.record.peers | {name: facts.ports for name, facts in heard.items() if facts.ports}
         peers = {name: facts for name, facts in peers.items() if name in names}
-        self._store.update(open_runs=open_runs, ports=tuple(ports), peers=peers)
-
-    def _find_open_runs(self, planned: list[ClosedPort]) -> dict[str, str]:
-        """Returns the runs of engines whose clients an upgrade would cut off, until the operator names any."""
-        views = (view for view in self._node.supervisor.views() if view.kind == "engine" and view.pid)
-        running = {view.id: view.instance or "" for view in views}
-        earlier = running if self._store.is_new else self._store.record.open_runs
-        would_cut_off = {port.unit for port in planned if port.to_accounts and not port.allow_from}
-        return {
-            unit: run for unit, run in earlier.items() if unit in would_cut_off and running.get(unit) == run
-        }
+        self._store.update(ports=ports, peers=peers)
 
     def _find_ports_of_old_settings(self, plan: NodePlan, planned: list[ClosedPort]) -> list[ClosedPort]:
         """Returns the closed ports that the plan has no more, of the units that may still listen on them."""

@@ -26,35 +26,25 @@ class FilterRecord(Record):
 
     Attributes:
         ports: Those that were last closed. A unit with replaced settings keeps its own.
-        open_runs: By unit, the instance of an engine that ran before this node had a filter, and keeps its clients.
         containers: By unit.
         peers: By node, what it last said.
     """
 
     ports: tuple[ClosedPort, ...] = ()
-    open_runs: dict[str, str] = Field(default_factory=dict)
     containers: dict[str, ContainerAccounts] = Field(default_factory=dict)
     peers: dict[str, PortFacts] = Field(default_factory=dict)
 
 
 class FilterStore:
-    """Holds the record, and saves each change.
-
-    Attributes:
-        is_new: No daemon has decided on ``open_runs`` here yet.
-    """
+    """Holds the record, and saves each change."""
 
     def __init__(self, state: Path, warn: Callable[[str], object]) -> None:
-        path = state / CLOSED_PORTS.name
-        self.is_new = not path.exists()
-        self._file = StateFile(path, CLOSED_PORTS, warn)
+        self._file = StateFile(state / CLOSED_PORTS.name, CLOSED_PORTS, warn)
         self.record = self._file.load(FilterRecord.from_stored, FilterRecord())
-        self._saved = None if self.is_new else self.record
+        self._saved = self.record
 
     def update(self, **changes: object) -> None:
         self.record = self.record.model_copy(update=changes)
-        if "open_runs" in changes:
-            self.is_new = False
 
     @property
     def is_saved(self) -> bool:

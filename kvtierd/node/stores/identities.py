@@ -65,7 +65,6 @@ class SampledWeights:
 
     weights: str = ""  # their id; "": they could not be read
     options: str = ""  # a hash, with those that depend on files
-    options_v2: str = ""
     problem: str = ""  # why they could not be read
     files: Fingerprints = dataclasses.field(default_factory=dict)
     sources: WeightSources = WeightSources()
@@ -94,7 +93,6 @@ class WeightsIdentity:
     delivery: Delivery = "start"
     pending: PendingHash | None = None
     problem: str = ""
-    by_name: bool = False  # in version 2: its keys have only the name of some of its weights
 
 
 class UnprovenLoad(Record):
@@ -183,9 +181,6 @@ class IdentityStore:
             sampled.sources = dataclasses.replace(sampled.sources, unnamed=unnamed)
         given = {name: value for name, value in long_rope_options.items() if value}
         sampled.options = short_hash(VERSION, keys.options, given, in_file, unread_file)
-        sampled.options_v2 = short_hash(
-            2, keys.version_2_options or keys.options, given, in_file, unread_file
-        )
         return sampled
 
     async def _sample_weight_files(

@@ -1,4 +1,4 @@
-"""Reads plan.json, reconstructs the failover plans that it lacks, and runs the migrations that need it.
+"""Reads plan.json, reconstructs the failover plans that it lacks, and runs the migration that needs it.
 
 A restarted daemon must follow a failover even while it cannot make a new plan. The file has only rendered text, so the
 master's URLs are substituted there. The first accepted plan replaces the result.
@@ -6,15 +6,13 @@ master's URLs are substituted there. The first accepted plan replaces the result
 
 from __future__ import annotations
 
-import functools
 import re
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from kvtierd.base.migrations import complete_started_unit, drop_outdated_settings
+from kvtierd.base.migrations import drop_outdated_settings
 from kvtierd.base.state_file import StateFile, as_stored
-from kvtierd.base.state_formats import APPLIED_SETTINGS, PLAN, STARTED_SPEC
+from kvtierd.base.state_formats import APPLIED_SETTINGS, PLAN
 from kvtierd.base.tasks import suppress_and_log
 from kvtierd.errors import StateError
 from kvtierd.plan.model import DirectPlan, FileSpec, MetaAddress, NodePlan, UnitSpec
@@ -23,29 +21,18 @@ from kvtierd.plan.network.direct import master_urls
 _SERVER_FILES = ("mmc-meta.conf", "mmc-local-admin.conf")  # these name this node, whichever is the master
 
 
-def migrate_with_plan(state_dir: Path, runtime_dir: Path) -> None:
-    """Runs the migrations that need the stored plan. Call it at the start, before their files are read."""
+def migrate_applied_settings(state_dir: Path) -> None:
+    """Runs the migration that needs the stored plan. Call it at the start, before the applied settings are read.
+
+    A damaged file is left for its own reader to report.
+    """
     plan = StateFile(state_dir / PLAN.name, PLAN).load(NodePlan.from_stored, None)
     if plan is None:
         return
-    applied = StateFile(state_dir / APPLIED_SETTINGS.name, APPLIED_SETTINGS)
-    _rewrite(applied, functools.partial(drop_outdated_settings, made_by=plan.made_by))
-    for planned in plan.units:
-        started = StateFile(runtime_dir / STARTED_SPEC.name.replace("*", planned.id), STARTED_SPEC)
-        _rewrite(started, functools.partial(_complete_unless_stale, planned=planned))
-
-
-def _complete_unless_stale(started: dict[str, Any], planned: UnitSpec) -> dict[str, Any]:
-    if not planned.accepts(UnitSpec.from_stored(started).digest):
-        return started
-    return complete_started_unit(started, planned.model_dump(mode="json"))
-
-
-def _rewrite(file: StateFile, migrate: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
-    """Writes the file if ``migrate`` changes it. A damaged file is left for its own reader to report."""
+    file = StateFile(state_dir / APPLIED_SETTINGS.name, APPLIED_SETTINGS)
     with suppress_and_log(f"migrate {file.path}", StateError):
-        migrated = file.read(migrate)
-        if migrated is not None and migrated != file.read(as_stored):
+        stored = file.read(as_stored)
+        if stored is not None and (migrated := drop_outdated_settings(stored, plan.made_by)) != stored:
             file.write(migrated)
 
 

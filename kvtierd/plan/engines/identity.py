@@ -75,7 +75,6 @@ def plan_identity(
         remarks.note(KEYS_MAY_CLASH, describe_named_weights(engine, names[0], costs))
     weights = tuple(path_on_host(path, engine.mounts) for path in inputs.weights)
     options = short_hash(engine.plugin, inputs.options)
-    has_earlier_options = inputs.version_2_options not in (None, inputs.options)
     return KeyPlan(
         weights=weights,
         image=engine.image or "",
@@ -86,7 +85,6 @@ def plan_identity(
         file_options=inputs.file_options,
         revision=inputs.revision,
         needs_pool=inputs.needs_pool,
-        version_2_options=short_hash(engine.plugin, inputs.version_2_options) if has_earlier_options else "",
         image_paths=tuple(
             path for path in (*inputs.weights, inputs.option_file) if _may_be_in_image(path, engine)
         ),

@@ -119,7 +119,8 @@ class UnitExecutor:
             if self._choose is not None:
                 spec = await self._choose(spec)
             # Saved before ``_prepare`` fills in its details, so that what is stored is a plan's version.
-            self._set_started_spec(managed, spec)
+            self._started_specs.save_start(spec)
+            managed.started_spec = spec
             return spec if self._prepare is None else await self._prepare(spec)
         finally:
             managed.preparing = None
@@ -160,7 +161,7 @@ class UnitExecutor:
                 started is not None and spec.pool_guard != started.pool_guard
             ):  # a guard comes only with a start
                 spec = spec.model_copy(update={"patches": started.patches})
-            self._set_started_spec(managed, spec)
+            self._change_started_spec(managed, spec)
 
     def begin_restart_in_place(self, managed: ManagedUnit) -> None:
         """Starts a task that serves a requested restart in place, if the unit works and supports that.
@@ -221,8 +222,8 @@ class UnitExecutor:
                 return
             on_replaced()
             managed.started_for = spec.digest
-            self._set_started_spec(managed, spec)
-            # After ``_set_started_spec``: this gives the same process the digest of the new ``started_spec``.
+            self._change_started_spec(managed, spec)
+            # After ``_change_started_spec``: this gives the same process the digest of the new ``started_spec``.
             managed.set_process(process)
             self._set_restart_error(managed, spec, None)
             self._emit(spec.id, LifecycleEvent("ready", f"restarted in place: {reason}", "info"))
@@ -245,8 +246,8 @@ class UnitExecutor:
         managed.failed_restart_digest = spec.digest if error else ""
         self._problems.report(spec.id, RESTART_SOURCE, error)
 
-    def _set_started_spec(self, managed: ManagedUnit, spec: UnitSpec) -> None:
-        """Sets ``managed.started_spec``, and saves a changed specification to disk."""
+    def _change_started_spec(self, managed: ManagedUnit, spec: UnitSpec) -> None:
+        """Sets ``managed.started_spec`` for a process that goes on, and saves a changed specification to disk."""
         if spec != managed.started_spec:
-            self._started_specs.save(spec)
+            self._started_specs.save_change(spec)
         managed.started_spec = spec

@@ -1,10 +1,15 @@
-"""Stores the specification that each unit was started with, since the next daemon's plan may differ."""
+"""Stores the specification that each unit was started with, since the next daemon's plan may differ.
+
+The file also names the release that has started the unit, for ``kvtierd.daemon.unit_releases``.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
+from kvtierd import __version__
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import STARTED_SPEC
 from kvtierd.base.tasks import suppress_and_log
@@ -18,22 +23,37 @@ class StartedSpecs:
     def __init__(self, directory: Path | None, warn: Callable[[str], object]) -> None:
         self._directory = directory
         self._warn = warn
+        self._releases: dict[str, str | None] = {}  # by unit
 
     def load(self, unit_id: str) -> UnitSpec | None:
         """Returns the unit's saved specification; ``None`` if the file is missing or damaged."""
-        file = self._state_file(unit_id)
-        return file.load(UnitSpec.from_stored, None) if file is not None else None
 
-    def save(self, spec: UnitSpec) -> None:
-        """Replaces the unit's saved specification. A write error goes to ``warn``."""
+        def parse(stored: dict[str, Any]) -> UnitSpec:
+            self._releases[unit_id] = stored.get("release")
+            return UnitSpec.from_stored(stored)
+
+        file = self._state_file(unit_id)
+        return file.load(parse, None) if file is not None else None
+
+    def save_start(self, spec: UnitSpec) -> None:
+        """Saves the specification of a process that this release is about to start."""
+        self._releases[spec.id] = __version__
+        self.save_change(spec)
+
+    def save_change(self, spec: UnitSpec) -> None:
+        """Replaces the saved specification of a process that goes on, and so keeps its release."""
+        content = spec.model_dump(mode="json")
+        if release := self._releases.get(spec.id):
+            content["release"] = release
         if (file := self._state_file(spec.id)) is not None:
             try:
-                file.write(spec.model_dump(mode="json"))
+                file.write(content)
             except StateError as error:
                 self._warn(f"{error.message}; after a restart of kvtierd {STARTED_SPEC.when_lost}")
 
     def remove(self, unit_id: str) -> None:
         """Deletes the unit's saved specification. An error is ignored, and does not go to ``warn``."""
+        self._releases.pop(unit_id, None)
         if (file := self._state_file(unit_id)) is not None:
             with suppress_and_log(f"removing the started specification of {unit_id}", StateError):
                 file.remove()

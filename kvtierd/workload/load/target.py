@@ -97,7 +97,7 @@ def _host_and_port(url: str) -> tuple[str, int]:
 
 
 def _fetch_plan(client: ControlClient) -> dict[str, Any]:
-    return dict(json.loads(client.get_plan(all_fields=True).plan_json))
+    return dict(json.loads(client.get_plan().plan_json))
 
 
 def count_providing_ranks(client: ControlClient, unit_id: str) -> int:

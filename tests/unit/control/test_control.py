@@ -48,7 +48,7 @@ class FakeNode:
         )
 
     @verb("GetPlan")
-    def get_plan(self, all_fields):
+    def get_plan(self):
         raise PlanError("no plan is in force", why="because", hint="look", code="plan.none")
 
     @verb("Reload")

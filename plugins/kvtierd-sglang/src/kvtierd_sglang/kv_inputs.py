@@ -69,7 +69,6 @@ def kv_inputs(context: EngineContext, options: SglangOptions) -> KvInputs:
         option_file=option_file,
         file_options=_IDENTITY_FLAGS if option_file else (),
         revision=str(kv_options.get("revision", "")),
-        version_2_options=kv_options | {"release": (context.version or "").split(".")[:2]},
     )
 
 

@@ -176,13 +176,7 @@ def _check_loads(line: EngineLine, policy: str) -> Iterator[Outcome]:
     store = line.store or {}
     is_asynchronous = bool(store.get("load_async") and not store.get("use_layerwise"))
     role = role_of(line.connectors[0])
-    # An engine that 0.6.0 has started may have its GuardedAscendStoreConnector, which prevents the deadlock.
-    is_guarded = any("Guarded" in str(connector.get("kv_connector")) for connector in line.connectors)
-    if (
-        is_asynchronous
-        and not is_guarded
-        and (deadlock := describe_deadlock(version, role, line.flags, line.env))
-    ):
+    if is_asynchronous and (deadlock := describe_deadlock(version, role, line.flags, line.env)):
         yield warn(f"{line.who}: {deadlock}", "remove load_async")
     if policy != "recompute":
         return

@@ -72,7 +72,6 @@ def ascend_kv_inputs(context: EngineContext, form: AscendForm, transfer: Transfe
     )
     changes = {
         "options": options | _find_byte_order(context, form, transfer),
-        "version_2_options": options | {"release": (context.version or "").split(".")[:2]},
         "needs_pool": bool(shares_layer_memory),
     }
     return inputs.model_copy(update=changes)

@@ -100,7 +100,7 @@ class FakeDaemon:
     def purge(self):
         self._call("purge")
 
-    def get_plan(self, all_fields):
+    def get_plan(self):
         unit = {
             "id": "kvtier-engine-ref", "kind": "engine", "plugin": "refengine", "talk": {"base_url": self.url},
             "metrics_url": f"{self.url}/metrics", "uses_pool": self.planned.get("l3") != "off", "argv": [],
