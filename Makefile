@@ -135,7 +135,7 @@ test-engines: setup  ## vLLM and SGLang with upstream's connectors on the CPU, a
 	@$(SET_UP_SGLANG)
 	$(BIN)/pytest -rs tests/engines $(PYTEST_ARGS)
 
-test-guide: setup  ## the practice guide's vllm-ascend 0.13 on the CPU: wrong answers by event, as a table; ROUNDS=20, RELEASE=0.6.0 tests that release (half an hour, GBs)
+test-guide: setup  ## the practice guide's vllm-ascend 0.13 on the CPU: wrong answers by event, as a table; ROUNDS=20, RELEASE=0.7.0 tests that release (half an hour, GBs)
 	@$(SET_UP_ASCEND) 0.13
 	$(BIN)/pytest -rs -n 2 --dist loadscope tests/guide/test_events.py $(PYTEST_ARGS)
 	$(BIN)/pytest -rs tests/guide --ignore tests/guide/test_events.py $(PYTEST_ARGS)

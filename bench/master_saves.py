@@ -46,7 +46,7 @@ ROUNDS = 5
 ROUND_SECONDS = 4.0  # a tenth of the pool, which is what one eviction frees
 FLUSH_SECONDS = 0.5  # the MetaService tells the providers their keys every 0.2 s
 BUSY_HOST_KEYS_PER_SECOND = 1250  # 20,000 new tokens a second, in blocks of 128, on each of 8 ranks
-MAX_RATIO = 0.5
+MAX_RATIO = 1.15  # beside the previous release
 CLUSTER = "bench"
 
 
@@ -57,7 +57,7 @@ class Setup(NamedTuple):
     has_gate: bool = True
 
 
-BEFORE = Setup(PREVIOUS_RELEASE, is_previous_release=True)
+BEFORE = Setup(PREVIOUS_RELEASE, is_previous_release=True, has_batch_limit=True)
 DEFAULT = Setup("default", has_batch_limit=True)
 SETUPS = (
     BEFORE,

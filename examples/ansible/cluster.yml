@@ -10,7 +10,7 @@
 # in peers with kvtierctl apply --cluster. To change the voters, follow docs/recipes.md instead.
 # With --tags renew, no host joins.
 # Hosts that join let kvtierctl apply --cluster change them, which makes the CA's key root there.
-# --tags allow-revisions does only that, for hosts that have joined with 0.6.0.
+# --tags allow-revisions does only that, for nodes that lack the permission.
 #
 # kvtierd_ca          the directory of the CA on this machine
 # kvtierd_source      the settings of all hosts, by default kvtierd.toml in that directory; keep a host's own in its conf.d
@@ -77,7 +77,7 @@
             fail_msg: >-
               Nothing was changed: {{ node }} has other settings than {{ source }}. First run
               kvtierctl apply --cluster --wait --ca {{ ca }} --settings {{ source }}.
-              Hosts that joined with 0.6.0 need --tags allow-revisions before that.
+              Hosts that do not allow revisions need --tags allow-revisions before that.
 
     - name: Install a bundle
       block:

@@ -25,8 +25,8 @@
         quiet: true
         fail_msg: >-
           Nothing was changed: kvtierd_template only brings the weights_id that goes with kvtierd_weights. To change
-          kvtierd.toml, run kvtierctl apply --cluster --wait --rollback in the CA's directory. Hosts that joined with
-          0.6.0 first need cluster.yml --tags allow-revisions. For hosts without a CA, use kvtierd_drop_ins.
+          kvtierd.toml, run kvtierctl apply --cluster --wait --rollback in the CA's directory. Hosts that do not allow
+          revisions first need cluster.yml --tags allow-revisions. For hosts without a CA, use kvtierd_drop_ins.
 
     - name: Check the options
       ansible.builtin.assert:

@@ -15,8 +15,8 @@ TOO_OLD = ProblemKind(
     "upgrade.too-old", "A program runs a release that this one cannot work with.", is_cluster_wide=True
 )
 _STEP = (
-    f"run {PREVIOUS_RELEASE} on all hosts first, and under it restart the endpoint, the engines, and the gateway (with"
-    " stop and start); or run kvtierctl stop --all while the old kvtierd runs, install, and run kvtierctl start --all"
+    f"run {PREVIOUS_RELEASE} on all hosts first, and under it restart each older endpoint, engine and gateway (that one"
+    " with stop and start); or run kvtierctl stop --all while the old kvtierd runs, install, and run kvtierctl start --all"
 )
 
 

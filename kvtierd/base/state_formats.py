@@ -85,7 +85,7 @@ HIT_PROOFS = StateFormat(
 CLOSED_PORTS = StateFormat(
     "closed-ports.json",
     holds="the ports that the packet filter closes here and on peers, and the accounts in the units' containers",
-    when_lost="they are found again; gone: an engine that runs is not closed before its next start, and status says so",
+    when_lost="they are found again",
 )
 LOG_POSITIONS = StateFormat(
     "log-positions.json",

@@ -4,7 +4,6 @@ import functools
 import http.client
 import os
 import shutil
-import sys
 
 import pytest
 
@@ -13,7 +12,6 @@ from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import ask
 from tests.support.gateway_lab import wait_for_workers
-from tests.support.releases import CHECKOUT, install, unpack
 from tests.support.strangers import NOBODY, accepts, as_account, list_listeners, nft
 from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
@@ -198,43 +196,3 @@ def test_without_the_filter_an_engine_stays_on_loopback_and_status_says_so(netwo
         wait_until(lambda: tables(network, b), PATIENCE_SECONDS)
         assert ("0.0.0.0", b.engine_port) in list_listeners(network.enter(2))
         assert not reaches(network, STRANGER, 0, network.address(2), b.engine_port)
-
-
-def test_an_upgrade_cuts_off_no_client_of_a_running_engine(network, keyed, tmp_path, monkeypatch):
-    python = install(unpack("0.6.0", tmp_path / "release"), tmp_path / "node")
-    lab = Cluster(2, STATIC, keyed, {"engine": {"ref": {"host": "0.0.0.0"}}}, hosts=network, tls=True)
-    a, b = lab.nodes.values()
-
-    def start_daemon(node):
-        with monkeypatch.context() as patch:
-            patch.setattr(sys, "executable", python)
-            patch.chdir("/")
-            node.start_daemon()
-
-    try:
-        for node in (a, b):
-            start_daemon(node)
-        wait_served(lab)
-        # The control: 0.6.0 is open.
-        assert all("engine" in reached for reached in scan(network, a, b).values())
-        assert http_status(a, a.ports["metrics_port"], "GET", "/get_all_keys") == 200
-
-        pid = a.pid("engine-ref")
-        install(CHECKOUT, tmp_path / "node")
-        for node in (a, b, a):  # the second start of a must remember what the first has found
-            node.stop_daemon()
-            start_daemon(node)
-            wait_served(lab)
-        kvtierctl(a, "apply")
-        assert a.pid("engine-ref") == pid
-        reached = scan(network, a, b)
-        assert all("engine" in each for each in reached.values())
-        assert "meta.metrics_port" not in reached["account"]
-        assert any("allow_from" in note for note in a.status().notes)
-
-        kvtierctl(a, "restart", "engine-ref")
-        wait_served(lab)
-        assert not any("engine" in each for each in scan(network, a, b).values())
-        assert not any("allow_from" in note for note in a.status().notes)
-    finally:
-        lab.close()

@@ -8,6 +8,7 @@ import time
 import psutil
 import pytest
 
+from kvtierd.base.releases import PREVIOUS_RELEASE
 from kvtierd.engines.parts import POLL_SECONDS
 from tests.cluster.spanning_plugin import MODULE
 from tests.support.cluster_lab import STATIC, Cluster
@@ -80,8 +81,8 @@ def test_after_a_crash_all_parts_get_the_keys_of_the_weights_that_they_load(lab,
 
 
 @pytest.mark.release
-def test_parts_agree_on_their_keys_while_one_node_after_the_other_leaves_0_6(lab, tmp_path):
-    release = unpack("0.6.0", tmp_path / "release")
+def test_parts_agree_on_their_keys_while_one_node_after_the_other_is_upgraded(lab, tmp_path):
+    release = unpack(PREVIOUS_RELEASE, tmp_path / "release")
 
     def start(name, source):
         with pytest.MonkeyPatch.context() as patch:
@@ -113,8 +114,8 @@ def test_parts_agree_on_their_keys_while_one_node_after_the_other_leaves_0_6(lab
 
     start("a", release)
     start("b", release)
-    version_2, _ = settled(lab, lambda a, b: a == b)
-    assert upgrade("b") == version_2
-    assert crash() == version_2
-    assert upgrade("a") == version_2
-    assert crash() != version_2
+    identity, _ = settled(lab, lambda a, b: a == b)
+    assert upgrade("b") == identity
+    assert crash() == identity
+    assert upgrade("a") == identity
+    assert crash() == identity

@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 
 import psutil
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from kvtierd import __version__
 from kvtierd.base.releases import PREVIOUS_RELEASE, TOO_OLD
 from tests.cluster.mixed_cluster import MixedCluster
+from tests.e2e.model_files import write_model
 from tests.support.cluster_lab import LEASE, hits
 from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import Load, errors, reference_texts
@@ -116,6 +118,37 @@ def test_the_release_before_is_refused_as_peer_and_as_endpoint_until_the_step_is
         lab.wait_well()
         wait_for_hits(lab, "a", "b")
         assert [old.pid(ENGINE), new.pid(ENGINE)] == engines
+
+
+def test_the_units_of_the_release_before_are_refused_until_they_restart_under_the_previous_one(tmp_path):
+    write_model(model := tmp_path / "model")
+    settings = {"gateway": {"nodes": ["a"]}, "engine": {"ref": {"model": str(model)}}}
+    with MixedCluster(tmp_path, settings, count=1) as lab:
+        node = lab["a"]
+
+        def try_upgrade():
+            """Returns the units that the daemon refuses, and goes back to the previous release."""
+            lab.start_release("a", "checkout")
+            wait_until(lambda: not node.alive, 60, lab.told)
+            assert node.stop_daemon() == os.EX_CONFIG
+            refusal = node.log().rpartition("a live upgrade needs")[2]
+            lab.run_release("a", PREVIOUS_RELEASE)
+            lab.wait_well()
+            return set(re.findall(rf"kvtier-(\w+)-\w+ runs {TOO_OLD_RELEASE}", refusal))
+
+        for release in (TOO_OLD_RELEASE, PREVIOUS_RELEASE):
+            lab.run_release("a", release)
+            lab.wait_well()
+        kvtierctl(node, "restart", "gateway")  # in place, which keeps the launcher
+        assert try_upgrade() == {"endpoint", "engine", "gateway"}
+
+        for step in ("restart endpoint", f"restart {ENGINE}", "stop gateway", "start gateway"):
+            kvtierctl(node, *step.split())
+            lab.wait_well()
+        before = lab.unit_pids()
+        lab.run_release("a", "checkout")
+        lab.wait_well()
+        assert (node.status().version, lab.unit_pids()) == (__version__, before)
 
 
 def test_a_refused_master_still_yields_to_a_promoted_one(tmp_path):

@@ -1,4 +1,4 @@
-"""Engines that a release has planned keep running, and keep their ports and ceilings, although defaults have changed."""
+"""Although defaults have changed, engines keep the ports and ceilings of any release's plan, and run on if they may."""
 
 import json
 import subprocess
@@ -9,7 +9,7 @@ import pytest
 from kvtierd.node.stores.plan import restore_plan
 from kvtierd.plan.changes.upgrade import accept_pre_upgrade_digests
 from tests.compat import plan_as_stored
-from tests.support.releases import BEFORE_0_3, BEFORE_0_4, RELEASES, unpack
+from tests.support.releases import BEFORE_0_3, BEFORE_0_4, LIVE_UPGRADES, RELEASES, unpack
 
 pytestmark = pytest.mark.slow
 
@@ -40,23 +40,7 @@ CASES = {
     "A5 with MemCache 1.2": case(engine(), host="a5-8", meta={"version": "1.2.1"}),
     "MemCache 1.0": case(engine(), meta={"version": "1.0.0"}, **TWO_NODES),
 }
-# Engines into which 0.6.0 puts code of its own or options for their loads, each with a word that its plan then has.
-PATCHED_CASES = {
-    "load guard": (
-        case(engine(version="0.13.0", args={"load-guard": True}), host="a2-2cards-with-0.13"),
-        "GuardedAscendStoreConnector",
-    ),
-    "0.13": (case(engine(version="0.13.0")), "logprobs_patch"),
-    "0.23": (case(engine(args={"kv-transfer": {"hybrid": False}})), "load_async"),
-    "0.30": (case(engine(version="0.30.0", args={"kv-transfer": {"hybrid": False}})), "recompute"),
-    "keys": (case(engine(args={"api-key": ["one", "two"]}, env={"VLLM_SERVER_DEV_MODE": "1"})), "--api-key"),
-    "SGLang 1.0": (case(engine(plugin="sglang", version="1.0.1")), "/flush_cache"),
-    "container": (
-        case(engine(runner="docker", image="vllm-memcache"), host="a2-8cards-with-images"),
-        "logprobs_patch",
-    ),
-}
-# The same for 0.7.0, which gives every engine with a pool its guard.
+# Engines into which 0.7.0 puts code or options of its own, each with a word that its plan then has.
 GUARDED_CASES = {
     **{
         version: (case(engine(version=f"{version}.0", args={"kv-transfer": {"hybrid": False}})), "pool_guard")
@@ -71,9 +55,9 @@ GUARDED_CASES = {
         "use_layerwise",
     ),
     "keys": (case(engine(args={"api-key": ["one", "two"]})), "hidden_values"),
-    "SGLang 1.0": PATCHED_CASES["SGLang 1.0"],
+    "SGLang 1.0": (case(engine(plugin="sglang", version="1.0.1")), "/flush_cache"),
 }
-PATCHES_BY_RELEASE = {"0.6.0": PATCHED_CASES, "0.7.0": GUARDED_CASES}
+PATCHES_BY_RELEASE = {"0.7.0": GUARDED_CASES}
 
 
 @pytest.fixture(
@@ -119,7 +103,7 @@ def engines_of(plan):
 
 @pytest.mark.parametrize("name", CASES)
 def test_neither_the_upgrade_nor_a_later_apply_restarts_or_moves_an_engine(version, stored, name):
-    check_engines_stay(CASES[name], stored[name], must_have_changed=version in BEFORE_0_4)
+    check_engines_stay(CASES[name], stored[name], still_run=version in LIVE_UPGRADES)
 
 
 @pytest.mark.parametrize(
@@ -129,13 +113,13 @@ def test_an_engine_keeps_running_with_the_patches_of_its_release(stored_with_pat
     planned, word = PATCHES_BY_RELEASE[release][name]
     stored_case = stored_with_patches[release][name]
     assert word in json.dumps(stored_case["plan"]["units"])
-    check_engines_stay(planned, stored_case, must_have_changed=False)
+    check_engines_stay(planned, stored_case, still_run=True)
 
 
-def check_engines_stay(planned, stored_case, *, must_have_changed):
+def check_engines_stay(planned, stored_case, *, still_run):
     """Plans the case again, as the upgrade and then a later apply do."""
     released = restore_plan(stored_case["plan"])
-    running = stored_case["digests"]
+    running = stored_case["digests"] if still_run else {}
     assert engines_of(released)
     before = released
     for same_settings in (True, False):
@@ -145,9 +129,7 @@ def check_engines_stay(planned, stored_case, *, must_have_changed):
         assert plan.pool.ceilings == released.pool.ceilings
         for old in engines_of(released):
             unit = plan.unit(old.id)
-            if must_have_changed:
-                assert unit.digest != running[old.id], "the case must be one that has changed"
-            assert unit.accepts(running[old.id])
+            assert not still_run or unit.accepts(running[old.id])
             assert unit.ports == old.ports
         before = restore_plan(plan.model_dump(mode="json"))
 

@@ -61,7 +61,7 @@ def test_an_identity_of_0_3_gets_its_version(tmp_path):
     identity = {"weights": "w", "problem": "", "by_name": True, "shared": "s", "in_keys": "k"}
     content = {"version": 1, "started": {UNIT: ["d", identity]}, "files": {"stamp": "fingerprint"}}
     (tmp_path / IDENTITIES.name).write_text(json.dumps(content))
-    assert identity_in(tmp_path, "d") == WeightsIdentity(version=1, in_keys="k", by_name=True)
+    assert identity_in(tmp_path, "d") == WeightsIdentity(version=1, in_keys="k")
 
 
 def test_todays_identities_stay_as_they_are_when_written_back_as_version_1(tmp_path):

@@ -10,7 +10,7 @@ from kvtierd.errors import KvtierError
 from kvtierd.node.host_setup import load_stored_plan, save_plan
 from kvtierd.node.planning.inputs import read_inventory
 from kvtierd.node.stores.applied_settings import AppliedSettings
-from kvtierd.node.stores.plan import migrate_with_plan, restore_plan
+from kvtierd.node.stores.plan import migrate_applied_settings, restore_plan
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.rollout.revision import pool_id
@@ -29,7 +29,6 @@ SAMPLES = {
     "0.7.0": "f36681c",
 }
 WITH_SETUP = ["0.4.0", "0.5.0", "0.6.0", "0.7.0"]
-GUARD = {"name": "guard", "marker_name": "guard.json", "harm": "wrong answers", "guards_pool": True}
 in_every_release = pytest.mark.parametrize("release", SAMPLES)
 
 
@@ -44,12 +43,6 @@ def read(path):
 
 def started_engine(node):
     return StartedSpecs(node / "run", pytest.fail).load(ENGINE)
-
-
-def change_planned_engine(node, **fields):
-    plan = read(node / "state/plan.json")
-    plan["units"] = [unit | fields if unit["id"] == ENGINE else unit for unit in plan["units"]]
-    (node / "state/plan.json").write_text(json.dumps(plan))
 
 
 @in_every_release
@@ -91,50 +84,23 @@ def test_extra_holders_become_a_size_that_waits_for_a_full_restart(node):
 @in_every_release
 def test_the_start_leaves_the_files_of_a_node_that_one_release_wrote(node):
     before = {path: path.read_bytes() for path in node.rglob("*.json")}
-    migrate_with_plan(node / "state", node / "run")
+    migrate_applied_settings(node / "state")
     assert {path: path.read_bytes() for path in node.rglob("*.json")} == before
-
-
-@pytest.mark.parametrize("release", ["0.2.0", "0.3.0"])
-@pytest.mark.parametrize(
-    ("planned", "role", "on_failed_load"),
-    [
-        ({"on_failed_load": "ignores"}, "decode", "ignores"),
-        ({"on_failed_load": "recomputes"}, "decode", "unknown"),
-        ({"on_failed_load": "recomputes", "patches": [GUARD]}, "decode", "ignores"),
-        ({"on_failed_load": "ignores", "cwd": "/stale"}, "both", "unknown"),
-    ],
-)
-def test_the_start_completes_a_started_unit_from_a_later_plan(node, planned, role, on_failed_load):
-    digest = started_engine(node).digest
-    setup = {"model": "refengine", "role": "decode", "options": {"plugin": "528f4bde454a"}}
-    change_planned_engine(node, setup=setup, **planned)
-    migrate_with_plan(node / "state", node / "run")
-    started = started_engine(node)
-    assert (started.setup.role, started.on_failed_load, started.digest) == (role, on_failed_load, digest)
-
-
-@pytest.mark.parametrize("release", WITH_SETUP)
-def test_the_start_keeps_what_a_unit_was_recorded_with(node):
-    before = started_engine(node)
-    change_planned_engine(node, setup={"model": "other", "options": {"a": "b"}}, on_failed_load="ignores")
-    migrate_with_plan(node / "state", node / "run")
-    assert started_engine(node) == before
 
 
 @in_every_release
 def test_recorded_settings_count_only_beside_the_plan_of_a_release_that_records_them(node, release):
     open_sample("db51fff/node/state/applied-settings.json", node / "state")
-    migrate_with_plan(node / "state", node / "run")
+    migrate_applied_settings(node / "state")
     assert (AppliedSettings(node / "state", pytest.fail).in_force is not None) == (release in WITH_SETUP)
 
 
 @pytest.mark.parametrize("release", ["0.3.0"])
 def test_the_start_leaves_a_damaged_file_to_its_reader(node):
-    file = node / f"run/started-{ENGINE}.json"
-    file.write_text('{"id": 1}')
-    migrate_with_plan(node / "state", node / "run")
-    assert file.read_text() == '{"id": 1}'
+    file = node / "state/applied-settings.json"
+    file.write_text("{")
+    migrate_applied_settings(node / "state")
+    assert file.read_text() == "{"
 
 
 def test_a_pool_has_the_hash_that_0_6_0_has_stored_in_its_revisions():

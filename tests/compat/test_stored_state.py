@@ -27,20 +27,12 @@ from tests.support.waiting import wait_until
 pytestmark = [pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(120)]
 
 ENGINE, ENDPOINT = "kvtier-engine-ref", "kvtier-endpoint-main"
-WITH_ENDPOINT = ("19439cf", "f36681c")  # the releases that a live upgrade spans
-# What runs of each sample. The upgrade's step has stopped the rest.
-RUNNING = {
-    "d7d3cdf": (),
-    "8dcd927": (),
-    "db51fff": (ENGINE,),
-    "3d34c8b": (ENGINE,),
-    **dict.fromkeys(WITH_ENDPOINT, (ENDPOINT, ENGINE)),
-}
-with_engine = pytest.mark.parametrize(
-    "node", [name for name in RUNNING if RUNNING[name]], indirect=True, scope="module"
-)
-with_endpoint = pytest.mark.parametrize("node", WITH_ENDPOINT, indirect=True, scope="module")
-each_sample = pytest.mark.parametrize("node", RUNNING, indirect=True, scope="module")
+SAMPLES = ("d7d3cdf", "8dcd927", "db51fff", "3d34c8b", "19439cf", "f36681c")
+LIVE_SAMPLES = (
+    "f36681c",
+)  # their endpoint and engine run; of the others, the upgrade's step has stopped all
+with_running_units = pytest.mark.parametrize("node", LIVE_SAMPLES, indirect=True, scope="module")
+each_sample = pytest.mark.parametrize("node", SAMPLES, indirect=True, scope="module")
 LAUNCHER = "import sys; sys.path.append(sys.argv[1]); from kvtierd.units.shim.start import main; main()"
 IN_DIGEST = ("id", "argv", "env", "user", "cwd", "devices", "namespace", "files_digest")
 
@@ -114,7 +106,7 @@ class Upgraded(RealNode):
         file = self.directory / "run" / "stopped-by-operator.json"
         stopped = json.loads(file.read_text())["stopped"]
         for unit in (ENDPOINT, ENGINE):
-            if unit in RUNNING[self.sample]:
+            if self.sample in LIVE_SAMPLES:
                 self.runs[unit] = start_as_then(self.sample, self.directory, unit)
             else:
                 stopped.append(unit)
@@ -144,7 +136,7 @@ def node(request: pytest.FixtureRequest) -> Iterator[Upgraded]:
                 procfs.send_signal(left, signal.SIGKILL)
 
 
-@with_engine
+@with_running_units
 def test_what_runs_is_taken_over(node: Upgraded) -> None:
     for unit_id, run in node.runs.items():
         unit = node.unit(unit_id)
@@ -190,7 +182,7 @@ def test_what_the_policy_has_changed_and_why(node: Upgraded) -> None:
     assert last.outcome == "failed: kvtierd ended while it was under way"
 
 
-@with_endpoint
+@with_running_units
 async def test_the_endpoint_of_then_obeys(node: Upgraded) -> None:
     assert not node.unit(ENDPOINT).stale, "an upgrade alone is no reason to restart it"
     node.wait_for("the note", lambda reply: "kvtierctl restart endpoint" in str(reply.notes))
@@ -203,7 +195,7 @@ async def test_the_endpoint_of_then_obeys(node: Upgraded) -> None:
         await control.close()
 
 
-@with_engine
+@with_running_units
 def test_its_output_goes_on_and_it_can_be_stopped(node: Upgraded) -> None:
     begin = [line.text for line in node.client.logs(ENGINE, lines=50)]
     assert any("ready: model tiny" in line for line in begin)

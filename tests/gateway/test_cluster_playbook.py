@@ -101,7 +101,7 @@ def test_it_sets_up_a_cluster_adds_a_host_and_renews_without_a_restart(lab, tmp_
     running = pids(lab, "abc")
 
     for node in lab.living():
-        kvtierctl(node, "revisions", "deny")  # as after an upgrade from 0.6.0
+        kvtierctl(node, "revisions", "deny")  # as after join --no-revisions
     settings = files(lab, "kvtierd.toml")
     code, said = play(lab, tmp_path, "abcd")
     assert (code, "kvtierctl apply --cluster" in said.partition("fatal:")[2]) == (2, True)

@@ -397,8 +397,6 @@ def upgrade(lab, no_request_fails):
         lab.settle(pool_mib=384, workers=4)
     assert (lab.restarted(before), lost(lab, prompts)) == (set(), [])
     assert smg_process(lab["host-a"]) != gateway
-    lab.type("each# kvtierctl revisions deny")  # as on hosts of 0.6.0; removing a host needs the permission
-    lab.follow("allow-revisions")
 
 
 def upgrade_the_endpoints(lab, no_request_fails):

@@ -186,7 +186,7 @@ def test_apply_brings_a_certificate_once_it_matches_its_key(node):
     assert served_certificate(node) == new_certificate.read_text()
 
 
-def test_the_next_daemon_knows_the_key_and_one_after_an_upgrade_restarts_nothing(node, key_file):
+def test_the_next_daemon_knows_the_key_and_one_without_its_record_restarts_nothing(node, key_file):
     smg = smg_process(node)
 
     def restart_daemon():
@@ -194,7 +194,7 @@ def test_the_next_daemon_knows_the_key_and_one_after_an_upgrade_restarts_nothing
         node.wait_ready()
 
     node.stop_daemon()
-    (node.directory / "run" / GATEWAY_ACCESS.name).unlink()  # as 0.5.0 leaves the directory
+    (node.directory / "run" / GATEWAY_ACCESS.name).unlink()
     restart_daemon()
     assert "verdict: unchanged" in kvtierctl(node, *APPLY)
 

@@ -12,12 +12,12 @@ from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
 
-OLDER, KEY = "older-key-" * 3, "a-key-" * 4
+KEY = "a-key-" * 4
 
 
 def test_a_gateway_of_the_previous_release_keeps_routing_and_takes_a_change_in_place(tmp_path):
     node = UpgradedNode(unpack(PREVIOUS_RELEASE, tmp_path / "release"), tmp_path)
-    (key_file := node.directory / "gateway.key").write_text(f"{OLDER}\n{KEY}\n")
+    (key_file := node.directory / "gateway.key").write_text(f"{KEY}\n")
     key_file.chmod(0o600)
     node.configure({"gateway": {"api_key_file": str(key_file)}})
     url = f"http://127.0.0.1:{node.read_settings()['gateway']['port']}"
@@ -39,8 +39,7 @@ def test_a_gateway_of_the_previous_release_keeps_routing_and_takes_a_change_in_p
             load.wait_for_more(50)
             replace_gateway(node)
             load.wait_for_more(50)
-        assert "are no keys, as they were none then: 1;" in " ".join(kvtierctl(node, "status").split())
-        assert ask(url, "hi", headers={"Authorization": f"Bearer {OLDER}"}).status == 401
+        assert ask(url, "hi").status == 401
         assert '"path": "/v1/completions"' in kvtierctl(node, "logs", "gateway")
         assert errors(load.answers) == []
         assert node.unit_pids() == node.started_as

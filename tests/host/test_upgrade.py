@@ -8,9 +8,7 @@ from tests.host.npu_host import META, MODEL, POOL, engine
 from tests.support.packages import released
 
 ENGINE, METASERVICE = "kvtier-engine-qwen3", "kvtier-meta-main"
-SETTINGS = (POOL + META) + engine(
-    more=f'python = "{PYTHON}"\nmounts = ["{MODEL}:{MODEL}:ro"]\nenv = {{ VLLM_SERVER_DEV_MODE = "1" }}'
-)
+SETTINGS = (POOL + META) + engine(more=f'python = "{PYTHON}"\nmounts = ["{MODEL}:{MODEL}:ro"]')
 
 
 def processes(host):

@@ -90,7 +90,7 @@ def test_its_endpoint_is_refused_under_the_previous_release_until_it_restarts(ho
     host.allow_emulation(PREVIOUS_RELEASE)
     host.install("previous")
     assert host.pids() == units
-    assert_is_refused(host, f": kvtier-endpoint-main runs {TOO_OLD_RELEASE};")
+    assert_is_refused(host, f"kvtier-endpoint-main runs {TOO_OLD_RELEASE}")
 
     host.run("kvtierctl", "restart", "endpoint")
     host.install("next")

@@ -39,11 +39,6 @@ class GatePort(Protocol):
     @property
     def pauses_saves(self) -> bool: ...
 
-    @property
-    def forwards_remove_all(self) -> bool:
-        """Whether the gate takes REMOVE_ALL. A relay process learns that from the gate's greeting."""
-        ...
-
     def send(self, link: Deliver, sender: Side, frame: bytes) -> None:
         """Hands the gate a frame that the link's client or server has sent."""
         ...
@@ -112,9 +107,7 @@ class Tap:
 
     def _is_forwarded_by_gate(self, opcode: int) -> bool:
         """Returns whether the gate decides when, and whether, the server gets a client's frame with this opcode."""
-        if self._gate is None or opcode not in _FORWARDED_BY_GATE:
-            return False
-        return opcode != _REMOVE_ALL or self._gate.forwards_remove_all
+        return self._gate is not None and opcode in _FORWARDED_BY_GATE
 
     def handle_server_frame(self, frame: bytes) -> None:
         """Passes a frame with one of ``server_opcodes`` to the gate, or to the client if no gate needs the frame.

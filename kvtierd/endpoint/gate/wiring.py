@@ -25,9 +25,8 @@ from kvtierd.memcache.framing import OPCODE_AT, WRITE_OPCODES
 _ENVELOPE = struct.Struct("<QBI")
 _ENVELOPE_BYTES = _ENVELOPE.size
 _SIDES = tuple(Side)
-# No link has this number. The gate's first envelope has it, and says that the gate forwards REMOVE_ALL. A new
-# ``CHANNEL_VERSION`` would instead leave a running 0.6.0 endpoint without relay processes, since it starts
-# those of the installed code.
+# No link has this number. The gate's first envelope has it: until that comes, a relay process of 0.7.0, which this
+# endpoint starts after a downgrade, lets REMOVE_ALL pass the gate.
 _GREETING = 2**64 - 1
 
 
@@ -43,8 +42,6 @@ class GateSignals(NamedTuple):
 
 class LocalGate:
     """Runs the gate in the endpoint. ``on_change`` gets the former signals, before any frame that follows the change."""
-
-    forwards_remove_all = True
 
     def __init__(self, core: ReuseGate, on_change: Callable[[GateSignals], None]) -> None:
         self.core = core
@@ -189,7 +186,6 @@ class RemoteGate(_GateSocket):
         super().__init__()
         self.on = False
         self.pauses_saves = False
-        self.forwards_remove_all = False
         self._on_lost = on_lost
         self._numbers: dict[Deliver, int] = {}
         self._next_numbers = itertools.count()
@@ -217,11 +213,9 @@ class RemoteGate(_GateSocket):
         self._on_lost()
 
     def data_received(self, data: bytes) -> None:
-        """Delivers the gate's frames to their links, unless those have closed, and notes the gate's greeting."""
+        """Delivers the gate's frames to their links, unless those have closed."""
         for number, side, frame in self._unpack(data):
-            if number == _GREETING:
-                self.forwards_remove_all = True
-            elif link := self._links.get(number):  # it may have closed while the frame was on its way
+            if link := self._links.get(number):  # it may have closed while the frame was on its way
                 link(side, frame)
 
 

@@ -35,7 +35,6 @@ def test_a_hub_s_name_stays_and_only_the_guard_separates_its_keys():
 def test_options_that_reorder_a_block_count_in_the_versions_that_do_so(table):
     usual, changed = launch().kv_inputs, launch({"kv-transfer": table}).kv_inputs
     assert usual.options != changed.options
-    assert usual.version_2_options == changed.version_2_options == usual.options | {"release": ["0", "35"]}
     assert launch({"kv-transfer": table}, version="0.30.0").kv_inputs.options == usual.options
 
 

@@ -17,6 +17,6 @@ def test_a_later_or_unknown_version_passes(version):
 
 
 def test_one_refusal_names_all_that_is_too_old():
-    refusal = judge_releases({"a": "0.5.9", "b": PREVIOUS_RELEASE, "c": "0.4.0 or older"})
+    refusal = judge_releases({"a": "0.6.9", "b": PREVIOUS_RELEASE, "c": "0.6.0 or older"})
     assert (refusal.code, refusal.subject) == ("upgrade.too-old", "a, c")
-    assert refusal.cause == "a runs 0.5.9, c runs 0.4.0 or older"
+    assert refusal.cause == "a runs 0.6.9, c runs 0.6.0 or older"

@@ -662,15 +662,6 @@ async def test_a_rollback_that_fails_after_its_apply_does_not_say_so(lab):
     assert (report["bad_settings_in_force"], lab.high) == (False, 90)
 
 
-async def test_a_daemon_that_cannot_judge_says_so_and_changes_nothing(lab):
-    await lab.server.close()
-    lab.server = ControlServer({"Version": lambda: pb.VersionReply(version="0.6.0")}, lab.socket)
-    await lab.server.start()
-    write_settings(lab.file, high=80)
-    code, output = await lab.text("--wait", "--json", verb="apply")
-    assert (code, json.loads(output)["error"]["code"], lab.high) == (1, "control.unsupported", 90)
-
-
 @pytest.mark.parametrize(
     ("later_changes", "edited_high", "verdict"), [(0, 90, "ready"), (1, 90, "unproven"), (0, 80, "unproven")]
 )

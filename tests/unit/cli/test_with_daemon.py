@@ -134,15 +134,15 @@ def test_when_apply_asks(daemon, monkeypatch, terminal, blocks, flags, answer, c
 
 
 def test_too_old_a_daemon_is_refused_but_for_the_verbs_that_the_step_needs(daemon):
-    daemon.version = "0.5.0"
+    daemon.version = "0.6.0"
     for verb in ("apply", "events"):
         code, out, _ = daemon.run(verb, "--json")
         assert (code, json.loads(out)["error"]["code"], daemon.applied) == (1, "upgrade.too-old", 0)
-    assert json.loads(daemon.run("version", "--json")[1])["daemon"] == "0.5.0"
+    assert json.loads(daemon.run("version", "--json")[1])["daemon"] == "0.6.0"
     assert daemon.run("stop", "--all")[0] == 0
 
 
-def test_a_call_that_the_previous_release_lacks_has_a_code(daemon):
+def test_a_call_that_the_daemon_lacks_has_a_code(daemon):
     code, out, _ = daemon.run("purge", "--yes", "--json")
     assert (code, json.loads(out)["error"]["code"]) == (1, "control.unsupported")
 

@@ -89,11 +89,11 @@ def test_settings_that_differ_are_named_by_key():
 
 
 @pytest.mark.parametrize(
-    ("value", "digest_of_0_6_0"), [(True, "061c87080752f339"), (False, "07fb0c3d93c800d2")]
+    ("value", "released_digest"), [(True, "061c87080752f339"), (False, "07fb0c3d93c800d2")]
 )
-def test_purge_on_unclean_keeps_its_digest_for_older_peers_and_may_differ(value, digest_of_0_6_0):
+def test_purge_on_unclean_keeps_its_digest_for_older_peers_and_may_differ(value, released_digest):
     mine = make_node_facts(None, Settings(pool={"dram": 1 << 30, "purge_on_unclean": value}))
-    assert mine.settings_digest == digest_of_0_6_0
+    assert mine.settings_digest == released_digest
     assert describe_mismatches(mine, make_node_facts(None, Settings(pool={"dram": 1 << 30}))) == {}
     other = make_node_facts(None, Settings(pool={"dram": 1 << 30, "evict_high": 95}))
     assert [line.split(" is ")[0] for line in describe_mismatches(mine, other)] == ["[pool] evict_high"]

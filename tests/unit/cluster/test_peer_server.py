@@ -696,7 +696,7 @@ async def test_too_old_a_peer_keeps_its_vote_but_its_facts_and_orders_are_refuse
     order = pb.TakeOverRequest(cluster=CLUSTER, sender="b", epoch=3)
 
     await stub.Hello(hello(version=PREVIOUS_RELEASE))
-    assert (await stub.Hello(hello(version="0.5.0"))).facts.node == "a"
+    assert (await stub.Hello(hello(version="0.6.0"))).facts.node == "a"
     (refusal,) = network.too_old_peers()
     assert (refusal.code, refusal.subject, network.link("b").facts) == ("upgrade.too-old", "b", None)
     assert network.contact("b").problem == refusal.text
@@ -709,7 +709,7 @@ async def test_too_old_a_peer_keeps_its_vote_but_its_facts_and_orders_are_refuse
 
 
 async def test_too_old_a_peer_counts_as_alive_and_its_refusal_lapses_when_it_is_gone(plain):
-    plain.network.handlers.facts = lambda: NodeFacts("a", version="0.5.0")
+    plain.network.handlers.facts = lambda: NodeFacts("a", version="0.6.0")
     plain.network.handlers.summary = pb.NodeSummary
     network = plain.link_of("b")
     assert await network.send_heartbeats(["a"]) == {"a"}
@@ -825,13 +825,4 @@ async def test_waiting_calls_leave_the_link_free_and_end_with_their_caller(tmp_p
         await until(lambda: not waiting)
         with raises_code(ClusterError, "cluster.unreachable"):
             await link.forward(order, 0.05, waits=False)
-        assert not link.problem
-
-
-async def test_a_peer_without_the_call_is_named_and_is_no_problem(tmp_path, monkeypatch):
-    monkeypatch.setattr(module.PeerServer, "Forward", peers_pb2_grpc.PeersServicer.Forward)
-    async with serving(tmp_path, trustme.CA()) as served:
-        link = served.link_of("b").links["a"]
-        with raises_code(ClusterError, "cluster.unsupported"):
-            await link.forward(ForwardedCall("Status", b""), PATIENCE_SECONDS, waits=False)
         assert not link.problem

@@ -11,14 +11,21 @@ from pathlib import Path
 
 import pytest
 
+from kvtierd import __version__
 from kvtierd.daemon import unit_releases
-from kvtierd.daemon.unit_releases import find_unit_releases
+from kvtierd.daemon.unit_releases import BEFORE_0_7, find_unit_releases
+from kvtierd.units.reconcile.started_specs import StartedSpecs
+from tests.compat.stored_sample import open_sample
+from tests.support.node_lab import unit_spec
 
 ENDPOINT, ENGINE, GATEWAY = "kvtier-endpoint-main", "kvtier-engine-ref", "kvtier-gateway-main"
 LAUNCHER = """import os, socket, sys
-sockets = [socket.socket(socket.AF_UNIX) for _ in sys.argv[1:]]
-for each, purpose in zip(sockets, sys.argv[1:]):
-    each.bind(f"\\0kvtierd-{purpose}-{os.getpid()}")
+if "named" in sys.argv:
+    with open("/proc/self/comm", "w") as name:
+        name.write("kvtier-gateway")
+if "listens" in sys.argv:
+    control = socket.socket(socket.AF_UNIX)
+    control.bind(f"\\0kvtierd-restart-{os.getpid()}")
 print(flush=True)
 sys.stdin.read()
 """
@@ -33,8 +40,8 @@ def directory():
 @pytest.mark.parametrize(
     ("answer", "found"),
     [
-        (b'{"ok": true, "result": {"version": "0.5.0"}}\n', {ENDPOINT: "0.5.0"}),
-        (b'{"ok": true, "result": {}}\n', {ENDPOINT: "0.4.0 or older"}),
+        (b'{"ok": true, "result": {"version": "0.6.0"}}\n', {ENDPOINT: "0.6.0"}),
+        (b'{"ok": true, "result": {}}\n', {ENDPOINT: BEFORE_0_7}),
         (b'{"ok": false, "error": {}}\n', {}),
         (b'{"ok": true, "res', {}),
     ],
@@ -57,17 +64,17 @@ def test_a_frozen_endpoint_is_not_judged(directory, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("script", "purposes", "found"),
+    ("script", "steps", "found"),
     [
-        ("run_smg.py", ["restart"], {GATEWAY: "0.3.0"}),
-        ("run_smg.py", ["placeholders", "restart"], {}),
+        ("run_smg.py", ["listens"], {GATEWAY: BEFORE_0_7}),
+        ("run_smg.py", ["named", "listens"], {}),
         ("run_smg.py", [], {}),
-        ("own_gateway.py", ["restart"], {}),
+        ("own_gateway.py", ["listens"], {}),
     ],
 )
-def test_a_launcher_is_told_by_its_sockets(directory, script, purposes, found):
+def test_a_launcher_that_has_started_is_told_by_its_name(directory, script, steps, found):
     (directory / script).write_text(LAUNCHER)
-    argv = [sys.executable, "-IS", directory / script, *purposes]
+    argv = [sys.executable, "-IS", directory / script, *steps]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as launcher:
         launcher.stdout.readline()
         assert find_unit_releases({GATEWAY: launcher.pid}, directory, directory) == found
@@ -76,10 +83,10 @@ def test_a_launcher_is_told_by_its_sockets(directory, script, purposes, found):
 @pytest.mark.parametrize(
     ("identity", "weights", "found"),
     [
-        ({"in_keys": "x"}, ["/m"], {ENGINE: "0.3.0"}),
-        ({"in_keys": "x", "version": 1}, ["/m"], {ENGINE: "0.3.0"}),
-        ({"in_keys": "x", "version": 2}, ["/m"], {}),
-        ({"in_keys": "x", "version": 1}, [], {}),
+        ({"in_keys": "x"}, ["/m"], {ENGINE: BEFORE_0_7}),
+        ({"in_keys": "x", "version": 2}, ["/m"], {ENGINE: BEFORE_0_7}),
+        ({"in_keys": "x", "version": 3}, ["/m"], {}),
+        ({"in_keys": "x", "version": 2}, [], {}),
     ],
 )
 def test_an_engine_is_told_by_its_keys(directory, identity, weights, found):
@@ -87,3 +94,24 @@ def test_an_engine_is_told_by_its_keys(directory, identity, weights, found):
     (directory / f"started-{ENGINE}.json").write_text(json.dumps({"kv_keys": {"weights": weights}}))
     assert find_unit_releases({ENGINE: os.getpid()}, directory, directory) == found
     assert find_unit_releases({}, directory, directory) == {}
+
+
+@pytest.mark.parametrize(("open_runs", "found"), [({ENGINE: "a run"}, {ENGINE: BEFORE_0_7}), ({}, {})])
+def test_an_engine_is_told_by_the_port_that_was_left_open_for_it(directory, open_runs, found):
+    (directory / "closed-ports.json").write_text(json.dumps({"open_runs": open_runs}))
+    assert find_unit_releases({ENGINE: os.getpid()}, directory, directory) == found
+
+
+@pytest.mark.parametrize(
+    ("sample", "found"),
+    [("d7d3cdf/node", {ENGINE: BEFORE_0_7}), ("19439cf/node", {ENGINE: BEFORE_0_7}), ("f36681c/gateway", {})],
+)
+def test_the_plan_of_an_old_daemon_tells_of_all_units(tmp_path, sample, found):
+    node = open_sample(sample, tmp_path)
+    assert find_unit_releases({ENGINE: os.getpid()}, node / "run", node / "state") == found
+
+
+def test_a_recorded_release_goes_before_what_an_old_daemon_has_left(tmp_path):
+    node = open_sample("19439cf/gateway", tmp_path)
+    StartedSpecs(node / "run", pytest.fail).save_start(unit_spec(ENGINE))
+    assert find_unit_releases({ENGINE: os.getpid()}, node / "run", node / "state") == {ENGINE: __version__}

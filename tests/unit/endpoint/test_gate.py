@@ -435,12 +435,11 @@ def test_a_clearing_of_ssds_outlasts_the_endpoint_in_the_status_of_the_lists(dri
 
 
 @pytest.mark.parametrize("on", [True, False])
-@pytest.mark.parametrize("gate_forwards", [True, False])
-def test_a_tap_leaves_a_clearing_to_the_gate_unless_that_is_too_old_to_forward_it(on, gate_forwards):
+def test_a_tap_leaves_a_clearing_to_the_gate(on):
     to_server = Mock()
-    port = Mock(spec_set=GatePort, on=on, forwards_remove_all=gate_forwards)
+    port = Mock(spec_set=GatePort, on=on)
     Tap(Mock(spec_set=TappedLink), to_server, port, None).handle_client_frame(frames.remove_all(7))
-    assert (port.send.called, to_server.called) == (True, not gate_forwards)
+    assert (port.send.called, to_server.called) == (True, False)
 
 
 def test_a_provider_that_has_missed_a_purge_brings_no_key_back(driver):

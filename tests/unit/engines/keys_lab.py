@@ -10,8 +10,7 @@ from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
 from kvtierd.engines import identity
 from kvtierd.engines.load_check import LoadCheck
-from kvtierd.node.stores.identities import IdentityStore, WeightsIdentity
-from kvtierd.plan.engines.identity import short_hash
+from kvtierd.node.stores.identities import IdentityStore
 from kvtierd.plan.model import IDENTITY_FILE_NAME, IDENTITY_MARK, KeyPlan
 from kvtierd.plugins import PluginSet
 from tests.support.mocks import mock_of
@@ -74,18 +73,6 @@ class KeysLab:
 
     async def sample(self, unit):
         return await self.store.sample(self.node.plan.unit(unit).kv_keys, None)
-
-    async def adopt_from_0_6(self, unit):
-        """Returns the id of the samples."""
-        sampled = await self.sample(unit)
-        in_keys = short_hash(sampled.weights, sampled.weights, sampled.options_v2)
-        started = WeightsIdentity(
-            weights_v2=sampled.weights, shared_v2=sampled.weights, version=2, in_keys=in_keys
-        )
-        self.store.record(self.node.plan.unit(unit), started)
-        self.started[unit] = unit_spec(unit, argv=(in_keys,))
-        self.supervisor.show(unit)
-        return sampled.weights
 
     def hear(self, part, nodes=("a", "b")):
         """Makes OTHER an engine with this part on node b; with ``None``, that node is silent."""

@@ -73,7 +73,7 @@ async def test_any_doubt_is_a_failure(doubt):
         (TALK, TWO_SERVERS, "server of its own"),
         (TALK, TALK, "idle"),
     ],
-    ids=["started by 0.5", "started before a change", "one server"],
+    ids=["started with one server", "started before a change", "one server"],
 )
 async def test_a_healing_does_not_flush_an_engine_with_a_server_for_each_rank(
     tmp_path, planned, running, why

@@ -159,42 +159,18 @@ async def test_one_weights_id_makes_unequal_copies_no_problem(lab):
     assert (await lab.settle(), lab.keeper.problems()) == ([], [])
 
 
-async def test_two_versions_are_not_different_weights(lab):
-    await lab.adopt_from_0_6(D)
-    await lab.start(P)
-    assert (await lab.settle(), lab.node.restarts.requests, lab.keeper.problems()) == ([], [], [])
-    assert lab.keeper.notes[0].endswith(f"at a restart: {D} on a")
-    lab.write("new", P, D)  # but new weights are seen across versions
-    await lab.start(P)
-    assert D in await lab.settle()
-    assert lab.identities[P] == lab.identities[D]
-
-
-async def test_a_part_has_the_keys_of_version_2_while_another_parts_node_has_0_6(lab):
-    samples = await lab.adopt_from_0_6(OTHER)
-    version_2 = lab.identities[OTHER]
-    lab.hear(EngineKeys("kvtier-engine-unrelated", version="2"))
-    await lab.start(OTHER)
-    version_3 = lab.identities[OTHER]
-    of_0_6 = EngineKeys(OTHER, version="2", running_v2=samples, loaded_v2=samples, on_disk_v2=samples)
-    lab.hear(of_0_6)
-    assert await lab.settle() == [OTHER]
-    assert (lab.identities[OTHER], lab.keeper.problems()) == (version_2, [])
-    lab.hear(of_0_6._replace(loaded_v3="none"))  # upgraded
-    assert await lab.settle() == []
-    lab.hear(EngineKeys(OTHER, on_disk_v2=samples, version="3"))  # between two runs
-    await lab.start(OTHER)
-    assert lab.identities[OTHER] == version_3 != version_2
-
-
-@pytest.mark.parametrize(
-    "ids", [{"version": "2", "running_v2": "x", "loaded_v2": "x"}, {"version": "3", "loaded_v3": "x"}]
-)
+@pytest.mark.parametrize("ids", [{"running_v2": "x", "loaded_v2": "x"}, {"loaded_v3": "x"}])
 async def test_parts_with_different_weights_are_a_problem_that_names_both_hosts(lab, ids):
     lab.hear(EngineKeys(OTHER, **ids))
     await lab.start(OTHER)
     await lab.check_keys()
     assert lab.keeper.problems()[0].subject == f"{OTHER} on a and {OTHER} on b"
+
+
+async def test_every_report_names_version_3_without_which_a_partner_on_0_7_0_falls_back_to_samples(lab):
+    await lab.start(OTHER)
+    await lab.check_keys()
+    assert {keys.version for keys in lab.keeper.local_keys} == {"3"}
 
 
 def test_engines_whose_weights_are_not_compared_are_named_across_nodes():

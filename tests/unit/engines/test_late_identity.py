@@ -1,7 +1,6 @@
 """An engine that can get the pool later starts before its weights are hashed, and has no pool until they are."""
 
 import asyncio
-import json
 
 import pytest
 
@@ -223,15 +222,3 @@ async def test_a_part_with_other_weights_changes_the_keys_of_all(lab, hash_of_pa
     await lab.settle()
     assert lab.identity_for_guard(OTHER) != on_one_host
     assert bool(lab.identity_for_guard(OTHER)) is has_pool
-
-
-async def test_beside_a_part_of_0_6_the_guard_leaves_the_keys_as_they_are(lab):
-    await lab.adopt_from_0_6(OTHER)
-    version_2 = lab.identities[OTHER]
-    lab.hear(EngineKeys(OTHER, version="2"))
-    await lab.start(OTHER)
-    file = lab.node.state_dir / "engines/other/identity.json"
-    assert (lab.identities[OTHER], json.loads(file.read_text())) == (
-        version_2,
-        {"provisional": "", "identity": ""},
-    )

@@ -25,7 +25,7 @@ def plan():
 
 def describe(plan, *, keys_outlive_endpoint=True, **fields):
     status = EndpointStatus.model_validate(
-        {"target": {"meta": "127.0.0.1:5001"}, "version": "0.6.0"} | fields
+        {"target": {"meta": "127.0.0.1:5001"}, "version": "0.7.0"} | fields
     )
     return describe_outdated_endpoint(status, plan, keys_outlive_endpoint=keys_outlive_endpoint)
 
@@ -37,11 +37,11 @@ def test_an_endpoint_of_this_version_gets_no_note(plan):
 @pytest.mark.parametrize(
     ("case", "release", "cost"),
     [
-        ({}, "kvtierd 0.6.0", "keeps its blocks"),
+        ({}, "kvtierd 0.7.0", "keeps its blocks"),
         ({"version": "99.0.0"}, "kvtierd 99.0.0", "keeps its blocks"),
-        ({"keys_outlive_endpoint": False}, "kvtierd 0.6.0", "empties the pool"),
-        (FOLLOWER, "kvtierd 0.6.0", "drops the node's blocks and restarts kvtier-engine-e"),
-        ({"target": None}, "kvtierd 0.6.0", "wait until the cluster has a master"),
+        ({"keys_outlive_endpoint": False}, "kvtierd 0.7.0", "empties the pool"),
+        (FOLLOWER, "kvtierd 0.7.0", "drops the node's blocks and restarts kvtier-engine-e"),
+        ({"target": None}, "kvtierd 0.7.0", "wait until the cluster has a master"),
     ],
 )
 def test_the_note_names_the_release_the_command_and_the_cost(plan, case, release, cost):

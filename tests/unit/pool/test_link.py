@@ -5,7 +5,6 @@ import pytest
 from kvtierd.plan.units import META_ID
 from kvtierd.pool import link
 from kvtierd.pool.controller import PoolController
-from kvtierd.pool.endpoint_status import EndpointStatus
 from kvtierd.pool.state_machine import PoolView
 from tests.support.mocks import mock_of
 from tests.support.node_lab import make_node, make_pool
@@ -82,9 +81,3 @@ async def test_a_replay_is_no_hang(lab):
     lab.pool.controller.is_busy = True
     await lab.run(40, IGNORED)
     assert lab.pool.ignored_handshakes_seconds == 0
-
-
-@pytest.mark.parametrize(("error", "is_hang"), [("does not answer a handshake", True), ("refuses", False)])
-def test_an_endpoint_of_0_6_0_tells_of_a_hang_only_in_words(error, is_hang):
-    answer = {"target": LOCAL, "backend": {"reachable": False, "last_error": f"127.0.0.1:5001 {error}"}}
-    assert EndpointStatus.model_validate(answer).meta_ignores_handshakes == is_hang

@@ -7,6 +7,7 @@ import collections
 import contextlib
 import dataclasses
 import itertools
+import json
 import random
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -14,6 +15,7 @@ from unittest import mock
 
 import pytest
 
+from kvtierd import __version__
 from kvtierd.cli.units import unit_reason
 from kvtierd.daemon.report import unit_message
 from kvtierd.daemon.unit_problems import unit_problems
@@ -967,6 +969,26 @@ async def test_the_next_daemon_probes_and_stops_a_unit_as_it_was_started(
     world.supervisor.request_restart(new.id, "apply")
     await world.steps()
     assert (world.backend.stop_signals, world.supervisor.running_spec(new)) == (["SIGINT"], new)
+
+
+async def test_the_record_of_a_start_names_its_release_until_the_next_start(make_world, tmp_path):
+    world = make_world(state_dir=tmp_path)
+    world.plan = [spec()]
+    await world.steps()
+    (file,) = tmp_path.rglob("started-*.json")
+    file.write_text(json.dumps(json.loads(file.read_text()) | {"release": "0.7.9"}))
+    await world.supervisor.close()
+
+    changed = spec(stop=StopPolicy(signal="SIGINT"))
+    world.plan, world.supervisor = [changed], world.new_supervisor()
+    await world.supervisor.adopt()
+    await world.steps()
+    record = json.loads(file.read_text())
+    assert (record["stop"]["signal"], record["release"]) == ("SIGINT", "0.7.9")
+
+    world.supervisor.request_restart(changed.id, "an operator")
+    await world.steps()
+    assert json.loads(file.read_text())["release"] == __version__
 
 
 async def test_what_is_found_dates_from_the_process(world: World) -> None:
