@@ -501,6 +501,8 @@ def test_the_records_that_came_or_grew_since_0_5_0(directory, state_format, reco
     read = StateFile(path, state_format, pytest.fail).load(record_class.from_stored, None)
     if state_format is RESTARTS and stored["version"] == 1:
         assert [request.unit for request in read.requests] == stored.pop("units")
+    if state_format is CLOSED_PORTS:
+        del stored["open_runs"]  # it names only running engines that are below the floor
     assert list(lost(without_version(stored), read.model_dump(mode="json"))) == []
 
 
