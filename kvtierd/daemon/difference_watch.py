@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-import secrets
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.held_since import HeldSince
 from kvtierd.base.problems import Problem
 from kvtierd.base.tasks import Job
-from kvtierd.cluster.peers.facts import KeyFacts, NodeFacts, PlacedEngine
-from kvtierd.cluster.peers.key_match import EXPONENT_BITS, KeyMatch
+from kvtierd.cluster.peers.facts import NodeFacts, PlacedEngine
 from kvtierd.cluster.peers.summary import to_short_line
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
 from kvtierd.daemon import host_differences
@@ -21,6 +19,7 @@ from kvtierd.node.gateway_keys import GatewayKeys
 from kvtierd.node.state import Node
 from kvtierd.plan.engines.identity import short_hash
 from kvtierd.plan.model import NodePlan
+from kvtierd.plan.network.closed_ports import gateway_nodes
 from kvtierd.plan.units import engine_id
 
 # A difference that stays the same for this long is no step of a change that goes from host to host.
@@ -45,7 +44,8 @@ class DifferenceWatch:
         self._keys = keys
         self._running_engines = running_engines
         self._engines: tuple[PlacedEngine, ...] = ()
-        self._match: KeyMatch | None = None
+        self._gateway_name = ""
+        self._key_digests: dict[str, str] = {}
         self._peers_to_tell: set[str] = set()
         self._missing: list[MissingEngine] = []
         self._differences: list[Problem] = []
@@ -58,16 +58,19 @@ class DifferenceWatch:
             return
         peers = membership.comparable_peer_facts()
         self._update_engines(plan)
-        self._update_key_match(peers)
+        self._update_key_digests(peers)
         # In a large cluster the periodic heartbeats take minutes to reach every peer.
         if self._peers_to_tell and self.job.start(membership.network.send_heartbeats, self._peers_to_tell):
             self._peers_to_tell = set()
         self._compare(peers)
 
     def add_facts(self, facts: NodeFacts) -> NodeFacts:
-        match = self._match
-        keys = None if match is None else KeyFacts(self._gateway_name, match.offer, match.answers())
-        return dataclasses.replace(facts, placed_engines=self._engines, gateway_keys=keys)
+        return dataclasses.replace(
+            facts,
+            placed_engines=self._engines,
+            gateway_name=self._gateway_name,
+            gateway_key_digests=self._key_digests,
+        )
 
     def problems(self) -> list[Problem]:
         """Returns the differences that have settled. Only these reach the metrics, and so the alerts."""
@@ -96,11 +99,6 @@ class DifferenceWatch:
             if engine.served_name and not engine.spans_hosts
         )
 
-    @property
-    def _gateway_name(self) -> str:
-        gateway = self._node.settings.gateway
-        return gateway.name if gateway is not None else ""
-
     def _update_engines(self, plan: NodePlan) -> None:
         engines = tuple(self._list_engines(plan))
         if engines != self._engines:
@@ -125,34 +123,32 @@ class DifferenceWatch:
                 placed = placed._replace(served_name=run.model, weights_digest=digest)
             yield placed
 
-    def _update_key_match(self, peers: Mapping[str, NodeFacts]) -> None:
-        """Makes a new offer when the gateway's keys have changed, and answers the peers' new offers."""
-        membership = self._node.membership
-        secret = self._keys.secret_of_keys_in_force()
-        if secret != (self._match.secret if self._match is not None else None):
-            exponent = secrets.randbits(EXPONENT_BITS)
-            self._match = None if secret is None else KeyMatch(membership.name, secret, exponent)
-            self._peers_to_tell.update(membership.network.links)
-        if self._match is not None:
-            offers = {peer: keys.offer for peer, keys in self._keys_of_namesakes(peers).items()}
-            self._peers_to_tell.update(self._match.answer_offers(offers, monotonic_seconds()))
+    def _update_key_digests(self, peers: Mapping[str, NodeFacts]) -> None:
+        """Chooses the peers that get the digest of the gateway's API keys, and notes those for which it is new.
 
-    def _keys_of_namesakes(self, peers: Mapping[str, NodeFacts]) -> dict[str, KeyFacts]:
-        """Returns the key facts of the peers whose gateway has the name of this one. Others may have other keys."""
-        return {
-            peer: facts.gateway_keys
-            for peer, facts in peers.items()
-            if facts.gateway_keys is not None and facts.gateway_keys.gateway == self._gateway_name
-        }
+        A digest confirms guesses. So it goes only over mutual TLS, and only to peers that should have the same keys.
+        """
+        node = self._node
+        network = node.membership.network
+        gateway = node.settings.gateway
+        digest = "" if network.settings.insecure else self._keys.digest_of_keys_in_force()
+        name = gateway.name if gateway is not None and digest else ""
+        if name != self._gateway_name:
+            self._gateway_name = name
+            self._peers_to_tell.update(network.links)
+        namesakes = {peer for peer, facts in peers.items() if name and facts.gateway_name == name}
+        # The settings must agree, since any peer could claim to run a gateway.
+        receivers = namesakes.intersection(gateway_nodes(node.settings, node.name))
+        self._peers_to_tell.update(peer for peer in receivers if self._key_digests.get(peer) != digest)
+        self._key_digests = dict.fromkeys(receivers, digest)
 
     def _compare_keys(self, peers: Mapping[str, NodeFacts]) -> dict[str, bool]:
-        """Returns by peer whether its gateway has the same keys; only for finished exchanges."""
-        if self._match is None:
-            return {}
-        results = {
-            peer: self._match.is_same(peer, keys) for peer, keys in self._keys_of_namesakes(peers).items()
+        """Returns by peer whether its gateway has the same keys, if each of the two nodes tells the other."""
+        return {
+            peer: their_digest == own_digest
+            for peer, own_digest in self._key_digests.items()
+            if (their_digest := peers[peer].gateway_key_digests.get(self._node.name))
         }
-        return {peer: is_same for peer, is_same in results.items() if is_same is not None}
 
     def _compare(self, peers: Mapping[str, NodeFacts]) -> None:
         node = self._node

@@ -10,7 +10,7 @@ import dataclasses
 import functools
 from collections.abc import Awaitable, Callable, Sequence
 
-from kvtierd.base.secrets.client_keys import find_sleeping_lines
+from kvtierd.base.secrets.client_keys import digest_key, find_sleeping_lines
 from kvtierd.base.secrets.old_key_lines import find_old_lines
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import GATEWAY_ACCESS
@@ -84,16 +84,16 @@ class GatewayKeys:
             )
         return notes
 
-    def secret_of_keys_in_force(self) -> str | None:
-        """Returns a text that stands for the running gateway's set of API keys, and is as secret as they are.
+    def digest_of_keys_in_force(self) -> str:
+        """Returns one digest of all API keys of the running gateway; "" if none runs or its keys are not known.
 
-        It is "" for a gateway that asks for no key, and ``None`` if none runs or its keys are not known.
+        A gateway that asks for no key has a digest too. It confirms a guess of all keys, so it must reach no reply or log.
         """
         view = self._node.view(_gateway_unit(self._node.plan))
         if view is None or view.pid is None or self._running is None:
-            return None
+            return ""
         digests = self._running.key_digests
-        return None if UNREAD_DIGEST in digests else " ".join(sorted(digests))
+        return "" if UNREAD_DIGEST in digests else digest_key(" ".join(sorted(digests)))
 
     async def refresh(self) -> None:
         """Reads the files in the background, and waits only briefly, since a mount may hang."""

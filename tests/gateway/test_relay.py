@@ -120,6 +120,13 @@ def test_each_engine_gets_its_own_key_and_none_a_teams(keyed):
     assert [headers["Authorization"] for _, headers, _ in take_requests(keyed)] == [f"Bearer {ENGINES}", None]
 
 
+def test_an_engine_whose_key_is_not_known_gets_no_teams_key(gateway):
+    gateway.tell(engine_keys={})
+    gateway.start(api_key_file=write_keys(gateway, f"search: {SEARCH}\n{CHAT}\n"))
+    assert [post(gateway, key=key, model="m")[0] for key in (SEARCH, CHAT)] == [200, 200]
+    assert gateway.engine.keys == [None, None]
+
+
 def test_a_gateway_without_a_key_opens_no_engine_that_has_one(gateway):
     gateway.tell(engine_keys={gateway.worker.url: ENGINES})
     gateway.start()

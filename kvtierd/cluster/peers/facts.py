@@ -209,14 +209,6 @@ class PlacedEngine(NamedTuple):
     weights_digest: str = ""
 
 
-class KeyFacts(NamedTuple):
-    """A running gateway's side of the comparison of API keys; see ``key_match``."""
-
-    gateway: str
-    offer: bytes
-    answers: Mapping[str, bytes]
-
-
 class ShutdownNotice(enum.StrEnum):
     """The scope of a planned stop, which a daemon sends in its last heartbeat. A crashing daemon sends none."""
 
@@ -266,6 +258,8 @@ class NodeFacts:
         disproved_attempts: The ids of failed attempts with whose values a unit has served.
         follower_halts: By unit, why the change of a multi-host engine's follower on this node is halted.
         ports: For the peers' packet filters; ``None`` until it has looked.
+        gateway_name: Of its running gateway; "" if it compares no API keys.
+        gateway_key_digests: One digest of all API keys of that gateway, under the name of each peer that may get it.
     """
 
     node: str
@@ -304,8 +298,14 @@ class NodeFacts:
     proofs: tuple[ProofFacts, ...] = ()
     ports: PortFacts | None = None
     placed_engines: tuple[PlacedEngine, ...] = ()
-    gateway_keys: KeyFacts | None = None
     marks: tuple[MaintenanceMark, ...] = ()
+    gateway_name: str = ""
+    gateway_key_digests: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False)
+
+    def for_peer(self, peer: str) -> NodeFacts:
+        """Returns the facts without what only other peers may get."""
+        digests = {name: digest for name, digest in self.gateway_key_digests.items() if name == peer}
+        return dataclasses.replace(self, gateway_key_digests=digests)
 
 
 def describe_mismatches(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> dict[str, str]:

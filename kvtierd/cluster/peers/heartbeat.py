@@ -136,7 +136,7 @@ class HeartbeatSender:
         leader_cache = self._leader_cache
         request = pb.HelloRequest(
             cluster=self._cluster,
-            facts=facts_to_wire(self._facts()),
+            facts=facts_to_wire(self._facts().for_peer(name)),
             view=view_to_wire(
                 self._cluster, leader_cache.newest, leader_cache.entry.revision, leader_cache.age_seconds()
             ),

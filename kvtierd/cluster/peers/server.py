@@ -256,7 +256,7 @@ class PeerServer(peers_pb2_grpc.PeersServicer):
         self._links[peer].record_contact(facts)
         self._leader_cache.offer(view, request.view.revision, request.view.age_seconds, peer)
         return pb.HelloReply(
-            facts=facts_to_wire(self._handlers.facts()),
+            facts=facts_to_wire(self._handlers.facts().for_peer(peer)),
             view=self._cached_view_to_wire(),
             summary=self._handlers.summary() if request.wants_summary else None,
             received_unix_seconds=received,

@@ -36,7 +36,6 @@ from kvtierd.cluster.peers.facts import (
     EnginePart,
     HostMemory,
     Incident,
-    KeyFacts,
     NodeFacts,
     OwnRank,
     PartRun,
@@ -44,7 +43,6 @@ from kvtierd.cluster.peers.facts import (
     ProofFacts,
     Replica,
 )
-from kvtierd.cluster.peers.key_match import OFFER_BYTES
 from kvtierd.cluster.peers.marks import (
     MAX_MARK_CHARS,
     MAX_MARK_MODELS,
@@ -372,7 +370,8 @@ def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
         },
         incidents=[_incident_to_wire(incident) for incident in facts.incidents],
         placed_engines=_placed_engines_to_wire(facts.placed_engines),
-        gateway_keys=None if facts.gateway_keys is None else pb.KeyFacts(**facts.gateway_keys._asdict()),
+        gateway_name=facts.gateway_name,
+        gateway_key_digests=facts.gateway_key_digests,
         marks=[_mark_to_wire(mark) for mark in facts.marks[:MAX_RANKS]],
         **_CONSTANT_FACTS,
     )
@@ -590,7 +589,8 @@ def _decode_lasting_facts(data: bytes) -> NodeFacts:
         placed_engines=tuple(
             map(_placed_engine_from_wire, validate_count("engines", wire.placed_engines, MAX_PLACED_ENGINES))
         ),
-        gateway_keys=_key_facts_from_wire(wire.gateway_keys) if wire.HasField("gateway_keys") else None,
+        gateway_name=validate_text("gateway_name", wire.gateway_name),
+        gateway_key_digests=_values_from_wire(wire.gateway_key_digests),
         marks=tuple(map(_mark_from_wire, validate_count("marks", wire.marks, MAX_RANKS))),
     )
 
@@ -622,13 +622,6 @@ def _placed_engine_from_wire(wire: pb.PlacedEngine) -> PlacedEngine:
         spans_hosts=wire.spans_hosts,
         **{name: validate_text(name, getattr(wire, name)) for name in texts},
     )
-
-
-def _key_facts_from_wire(wire: pb.KeyFacts) -> KeyFacts:
-    """Validates and decodes a gateway's offer and answers. Raises ``cluster.malformed``."""
-    if len(wire.offer) != OFFER_BYTES:
-        raise malformed_error(f"an offer of {len(wire.offer)} bytes")
-    return KeyFacts(validate_text("gateway", wire.gateway), wire.offer, dict(wire.answers))
 
 
 def _attempt_from_wire(node: str, wire: pb.Attempt) -> Attempt:

@@ -177,7 +177,7 @@ class WatchRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ...) -> None: ...
 
 class NodeFacts(_message.Message):
-    __slots__ = ("node", "version", "memcache_version", "hash_seed", "world_size", "protocol", "settings_digest", "role", "epoch", "master", "uptime_seconds", "endpoint_life", "survivors_missing", "clean_epoch", "memory", "ranks", "engines", "busy_groups", "engine_parts", "engine_keys", "part_runs", "shared_settings", "max_rank_bytes", "members_run", "meta_runs", "farewell", "incidents", "attempts", "why_crash_purges", "takes_turns", "disproved_attempts", "replicas", "linked_ranks", "follower_halts", "proofs", "ports", "placed_engines", "gateway_keys", "marks")
+    __slots__ = ("node", "version", "memcache_version", "hash_seed", "world_size", "protocol", "settings_digest", "role", "epoch", "master", "uptime_seconds", "endpoint_life", "survivors_missing", "clean_epoch", "memory", "ranks", "engines", "busy_groups", "engine_parts", "engine_keys", "part_runs", "shared_settings", "max_rank_bytes", "members_run", "meta_runs", "farewell", "incidents", "attempts", "why_crash_purges", "takes_turns", "disproved_attempts", "replicas", "linked_ranks", "follower_halts", "proofs", "ports", "placed_engines", "marks", "gateway_name", "gateway_key_digests")
     class SharedSettingsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -186,6 +186,13 @@ class NodeFacts(_message.Message):
         value: str
         def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     class FollowerHaltsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    class GatewayKeyDigestsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
         VALUE_FIELD_NUMBER: _ClassVar[int]
@@ -229,8 +236,9 @@ class NodeFacts(_message.Message):
     PROOFS_FIELD_NUMBER: _ClassVar[int]
     PORTS_FIELD_NUMBER: _ClassVar[int]
     PLACED_ENGINES_FIELD_NUMBER: _ClassVar[int]
-    GATEWAY_KEYS_FIELD_NUMBER: _ClassVar[int]
     MARKS_FIELD_NUMBER: _ClassVar[int]
+    GATEWAY_NAME_FIELD_NUMBER: _ClassVar[int]
+    GATEWAY_KEY_DIGESTS_FIELD_NUMBER: _ClassVar[int]
     node: str
     version: str
     memcache_version: str
@@ -268,9 +276,10 @@ class NodeFacts(_message.Message):
     proofs: _containers.RepeatedCompositeFieldContainer[ProofFacts]
     ports: PortFacts
     placed_engines: _containers.RepeatedCompositeFieldContainer[PlacedEngine]
-    gateway_keys: KeyFacts
     marks: _containers.RepeatedCompositeFieldContainer[MaintenanceMark]
-    def __init__(self, node: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., hash_seed: _Optional[str] = ..., world_size: _Optional[int] = ..., protocol: _Optional[str] = ..., settings_digest: _Optional[str] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., endpoint_life: _Optional[str] = ..., survivors_missing: _Optional[int] = ..., clean_epoch: _Optional[int] = ..., memory: _Optional[_Union[HostMemory, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[OwnRank, _Mapping]]] = ..., engines: _Optional[_Iterable[_Union[EngineIdentity, _Mapping]]] = ..., busy_groups: _Optional[_Iterable[str]] = ..., engine_parts: _Optional[_Iterable[_Union[EnginePart, _Mapping]]] = ..., engine_keys: _Optional[_Iterable[_Union[EngineKeys, _Mapping]]] = ..., part_runs: _Optional[_Iterable[_Union[PartRun, _Mapping]]] = ..., shared_settings: _Optional[_Mapping[str, str]] = ..., max_rank_bytes: _Optional[int] = ..., members_run: _Optional[bool] = ..., meta_runs: _Optional[bool] = ..., farewell: _Optional[str] = ..., incidents: _Optional[_Iterable[_Union[Incident, _Mapping]]] = ..., attempts: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., why_crash_purges: _Optional[str] = ..., takes_turns: _Optional[bool] = ..., disproved_attempts: _Optional[_Iterable[str]] = ..., replicas: _Optional[_Iterable[_Union[Replica, _Mapping]]] = ..., linked_ranks: _Optional[_Iterable[int]] = ..., follower_halts: _Optional[_Mapping[str, str]] = ..., proofs: _Optional[_Iterable[_Union[ProofFacts, _Mapping]]] = ..., ports: _Optional[_Union[PortFacts, _Mapping]] = ..., placed_engines: _Optional[_Iterable[_Union[PlacedEngine, _Mapping]]] = ..., gateway_keys: _Optional[_Union[KeyFacts, _Mapping]] = ..., marks: _Optional[_Iterable[_Union[MaintenanceMark, _Mapping]]] = ...) -> None: ...
+    gateway_name: str
+    gateway_key_digests: _containers.ScalarMap[str, str]
+    def __init__(self, node: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., hash_seed: _Optional[str] = ..., world_size: _Optional[int] = ..., protocol: _Optional[str] = ..., settings_digest: _Optional[str] = ..., role: _Optional[str] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., uptime_seconds: _Optional[float] = ..., endpoint_life: _Optional[str] = ..., survivors_missing: _Optional[int] = ..., clean_epoch: _Optional[int] = ..., memory: _Optional[_Union[HostMemory, _Mapping]] = ..., ranks: _Optional[_Iterable[_Union[OwnRank, _Mapping]]] = ..., engines: _Optional[_Iterable[_Union[EngineIdentity, _Mapping]]] = ..., busy_groups: _Optional[_Iterable[str]] = ..., engine_parts: _Optional[_Iterable[_Union[EnginePart, _Mapping]]] = ..., engine_keys: _Optional[_Iterable[_Union[EngineKeys, _Mapping]]] = ..., part_runs: _Optional[_Iterable[_Union[PartRun, _Mapping]]] = ..., shared_settings: _Optional[_Mapping[str, str]] = ..., max_rank_bytes: _Optional[int] = ..., members_run: _Optional[bool] = ..., meta_runs: _Optional[bool] = ..., farewell: _Optional[str] = ..., incidents: _Optional[_Iterable[_Union[Incident, _Mapping]]] = ..., attempts: _Optional[_Iterable[_Union[Attempt, _Mapping]]] = ..., why_crash_purges: _Optional[str] = ..., takes_turns: _Optional[bool] = ..., disproved_attempts: _Optional[_Iterable[str]] = ..., replicas: _Optional[_Iterable[_Union[Replica, _Mapping]]] = ..., linked_ranks: _Optional[_Iterable[int]] = ..., follower_halts: _Optional[_Mapping[str, str]] = ..., proofs: _Optional[_Iterable[_Union[ProofFacts, _Mapping]]] = ..., ports: _Optional[_Union[PortFacts, _Mapping]] = ..., placed_engines: _Optional[_Iterable[_Union[PlacedEngine, _Mapping]]] = ..., marks: _Optional[_Iterable[_Union[MaintenanceMark, _Mapping]]] = ..., gateway_name: _Optional[str] = ..., gateway_key_digests: _Optional[_Mapping[str, str]] = ...) -> None: ...
 
 class MaintenanceMark(_message.Message):
     __slots__ = ("node", "number", "is_out", "since_unix_seconds", "by", "reason", "models")
@@ -312,23 +321,6 @@ class PlacedEngine(_message.Message):
     spans_hosts: bool
     weights_digest: str
     def __init__(self, unit: _Optional[str] = ..., nodes: _Optional[_Iterable[str]] = ..., served_name: _Optional[str] = ..., role: _Optional[str] = ..., spans_hosts: _Optional[bool] = ..., weights_digest: _Optional[str] = ...) -> None: ...
-
-class KeyFacts(_message.Message):
-    __slots__ = ("gateway", "offer", "answers")
-    class AnswersEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: str
-        value: bytes
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
-    GATEWAY_FIELD_NUMBER: _ClassVar[int]
-    OFFER_FIELD_NUMBER: _ClassVar[int]
-    ANSWERS_FIELD_NUMBER: _ClassVar[int]
-    gateway: str
-    offer: bytes
-    answers: _containers.ScalarMap[str, bytes]
-    def __init__(self, gateway: _Optional[str] = ..., offer: _Optional[bytes] = ..., answers: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
 
 class PortFacts(_message.Message):
     __slots__ = ("addresses", "ports")

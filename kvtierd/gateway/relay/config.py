@@ -35,7 +35,7 @@ class RelayFacts:
 
     Attributes:
         models: The served names of all engines, running or not.
-        engine_keys: By URL; "" if the engine requires none. One is missing if its node's release tells no keys.
+        engine_keys: By URL; "" if the engine requires none. One is missing if its node cannot read the key.
     """
 
     models: list[str] = dataclasses.field(default_factory=list)
@@ -117,7 +117,7 @@ class Engine:
 
     Attributes:
         id: ``NODE/ENGINE/INSTANCE``.
-        key: The one that it requires; "" for none, ``None`` if that is not known.
+        key: The one that it requires; "" for none, or if that is not known.
         left_seconds: When it left the list.
         cards: Its answer to ``/v1/models``, by name.
         is_unreachable: The last connection to it has failed.
@@ -126,7 +126,7 @@ class Engine:
     url: str
     id: str
     role: str
-    key: str | None = dataclasses.field(default=None, repr=False)
+    key: str = dataclasses.field(default="", repr=False)
     left_seconds: float | None = None
     cards: dict[str, dict[str, Any]] = dataclasses.field(default_factory=dict)
     is_unreachable: bool = False

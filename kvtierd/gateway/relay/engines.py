@@ -42,13 +42,11 @@ class Engines:
 
     Args:
         aliases: Further names of models, from the settings.
-        shared_key: Is sent to an engine whose node tells no key.
     """
 
-    def __init__(self, workers_file: str, aliases: Mapping[str, str], shared_key: str) -> None:
+    def __init__(self, workers_file: str, aliases: Mapping[str, str]) -> None:
         self.list = EngineList(workers_file)
         self._aliases = aliases
-        self._shared_key = shared_key
         self._session = open_session(KEEP_ALIVE_SECONDS)
         # The served name behind each name that an engine has shown. It outlasts the engine, so that the name gets 503.
         self._served_names: dict[str, str] = {}
@@ -65,9 +63,8 @@ class Engines:
         with_key: bool = True,
     ) -> aiohttp.ClientResponse:
         """Sends a POST, or without a body a GET. Raises one of ``ENGINE_ERRORS``."""
-        key = self._shared_key if engine.key is None else engine.key
-        if key and with_key:
-            headers = {**headers, "Authorization": f"Bearer {key}"}
+        if engine.key and with_key:
+            headers = {**headers, "Authorization": f"Bearer {engine.key}"}
         method = "GET" if body is None else "POST"
         url = URL(engine.url + target, encoded=True)
         try:

@@ -45,8 +45,7 @@ class Relay:
         self._keys = read_keys_of_clients(self._config)
         self._tls = _load_certificate(options["server_cert_path"], options["server_key_path"])
         self._smg = SmgProcess(read_admin_key(self._config))
-        last_key = self._keys[-1].key if self._keys else ""
-        self._engines = Engines(options["discovery_file"], options["model_aliases"], last_key)
+        self._engines = Engines(options["discovery_file"], options["model_aliases"])
         self._proxy = SmgProxy(self._engines)
         self._log = RequestLog()
         self._front = Front(options, self._keys, self._engines, self._smg, self._proxy, self._log)

@@ -14,6 +14,7 @@ from kvtierd.daemon.host_differences import key_differences, weight_differences
 from kvtierd.node.gateway_keys import GatewayKeys
 from kvtierd.node.state import Node
 from kvtierd.settings import Settings
+from kvtierd.settings.cluster import ClusterSettings
 from tests.support.mocks import mock_of
 
 CODER = PlacedEngine("kvtier-engine-coder", ("a", "c"), "coder", "both")
@@ -62,12 +63,12 @@ class HostC:
         self.now_seconds = 0.0
         monkeypatch.setattr(difference_watch, "monotonic_seconds", lambda: self.now_seconds)
         self.peers = {"a": facts(CODER), "b": facts()}
-        network = mock_of(PeerNetwork, facts=facts)
+        network = mock_of(PeerNetwork, facts=facts, settings=ClusterSettings())
         membership = mock_of(Membership, network=network, comparable_peer_facts=lambda: self.peers)
         node = mock_of(
             Node, name="c", settings=mock_of(Settings, engine=(), gateway=None), membership=membership
         )
-        self.watch = DifferenceWatch(node, mock_of(GatewayKeys, secret_of_keys_in_force=lambda: None), list)
+        self.watch = DifferenceWatch(node, mock_of(GatewayKeys, digest_of_keys_in_force=lambda: ""), list)
 
     def codes_after(self, seconds):
         """The problems of the cluster's status, and those of the host's own."""
