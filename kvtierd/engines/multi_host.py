@@ -24,6 +24,7 @@ from kvtierd.node.restart_queue import Restart, RestartTarget, WaitReason
 from kvtierd.node.state import Node
 from kvtierd.plan.engines.identity import short_hash
 from kvtierd.plan.model import NodePlan, UnitSpec
+from kvtierd.settings.hidden import mask_options
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -189,13 +190,16 @@ class MultiHostEngines:
         head_node = self._remote_head_node(spec.id)
         is_head = not head_node
         engines = [engine for engine in node.settings.engine if engine.name == spec.name]
+        options = short_hash([mask_options(engine.args) for engine in engines])
+        if pairing.options == short_hash([engine.args for engine in engines]):
+            pairing.options = options  # a stored pairing may have the hash of the hidden values too
         run = PartRun(
             spec.id,
             view.instance or "",
             running=view.pid is not None,
             state=view.state,
             reason="".join(filter(str.isprintable, view.reason[:MAX_REASON_CHARS])),
-            options=short_hash([engine.args for engine in engines]),
+            options=options,
             weights=short_hash([(engine.model, engine.image, engine.weights_id) for engine in engines]),
             asks="" if is_head else self._waiting_requester(spec.id),
         )

@@ -37,7 +37,7 @@ class Pairing:
         partners: The run of each other node's part that it is paired with.
         has_served: It has been ready together with a partner, so it connects to no further run.
         replacements: The runs that have taken a partner's place before that.
-        options: A hash of the options that were planned when it began.
+        options: A hash of the options that were planned when it began, without hidden values.
         weights: Likewise of the model, the image and ``weights_id``.
         broken: Why it must end; "" while it need not.
         order, order_number: The last "start" or "stop" of an operator on any node; the highest number is the last.

@@ -140,9 +140,12 @@ class AttemptTracker:
 
     def add_facts(self, facts: NodeFacts) -> NodeFacts:
         """Returns the heartbeat's facts with this node's attempts and engines added."""
+        attempts = (
+            attempt for record in self.record.engines.values() for attempt in record.attempts_for_peers
+        )
         return dataclasses.replace(
             facts,
-            attempts=self.record.own_attempts,
+            attempts=tuple(attempts),
             disproved_attempts=self.record.disproved,
             replicas=tuple(self._own_replicas()),
         )
@@ -484,7 +487,8 @@ class AttemptTracker:
     def _disprove_failures(self) -> None:
         """Marks a failure as disproved if a replica here serves with the failed values, which ends the halt.
 
-        If the failure has turned clients away, the replica must also have served clients.
+        Hidden values count if the replica has got new ones since the failure. If the failure has turned clients away,
+        the replica must also have served clients.
         """
         failures = [failure for failure in self.open_failures() if failure.values]
         if not failures:
@@ -493,17 +497,20 @@ class AttemptTracker:
         for unit, record in self.record.engines.items():
             view = self._node.view(unit)
             if record.good and view and view.serving and view.instance == record.good_instance:
-                serving.append((record.good, view.instance == record.clients_instance))
+                serving.append(
+                    (record.good, record.retried_failures, view.instance == record.clients_instance)
+                )
         if self._last_compared == (failures, serving):
             return  # hashing the values is too slow for every round
         self._last_compared = (failures, serving)
-        for revision, has_served_clients in serving:
+        for revision, retried_failures, has_served_clients in serving:
             values = revision.all_values
             for failure in failures:
                 if failure.turns_clients_away and not has_served_clients:
                     continue
                 has_values = all(values.get(key, "") == value for key, value in failure.values.items())
-                if has_values and not revision.services.isdisjoint(failure.services):
+                has_passed = has_values or failure.id in retried_failures
+                if has_passed and not revision.services.isdisjoint(failure.services):
                     self.record.record_disproved(failure.id)
 
     def _track_unit(self, spec: UnitSpec, view: UnitView) -> None:
@@ -578,6 +585,9 @@ class AttemptTracker:
                 and halts.repeats_attempt(change, failure)
             ):
                 self.record.record_disproved(failure.id)
+        if change is not None:
+            retried = [failure for failure in self.open_failures() if halts.repeats_by_name(change, failure)]
+            record.record_retried_failures(failure.id for failure in retried)
         record.record_ready(
             revision, instance, self.make_attempt(unit, Stage.TRYING, change) if change else None
         )

@@ -286,7 +286,7 @@ def halting_failures(rollout: RolloutInputs) -> list[Attempt]:
     repeated = [own for own in rollout.own_failures if halts.repeats_attempt(change, own)]
     if not rollout.is_applied:
         halting += repeated  # nothing automatic tries it again
-    elif repeated:
+    elif repeated or any(halts.repeats_by_name(change, own) for own in rollout.own_failures):
         # Two units that have both failed and serve again must not wait for each other. One that is down goes first.
         halting = [failure for failure in halting if halts.is_unit_down(failure)]
     halting = [failure for failure in halting if not rollout.record.is_down_by(failure)]

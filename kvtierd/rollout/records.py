@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterable
 
 from pydantic import BaseModel, Field
 
@@ -15,6 +16,7 @@ from kvtierd.rollout.turn import SAME_REVISION_STAGES, Absence, Stage, tries_onl
 MAX_FAILED = 4  # attempts of a unit
 MAX_REMOVED = 8  # units
 MAX_CAUSE_CHARS = 300
+MAX_FORMER_VALUES = 64  # of a unit
 
 
 class UnitRolloutRecord(BaseModel):
@@ -30,6 +32,8 @@ class UnitRolloutRecord(BaseModel):
         clients_instance: The last run that was seen to serve clients.
         applied: The ``edits.settings_id`` that an operator has asked for, until the unit serves with the planned revision.
         edit: What its last start has brought or left out without being asked for.
+        former_values: The last values that it has served with and lost by a change, as items of ``Values``.
+        retried_failures: The ids of the failures that the change to ``good`` has repeated by name.
     """
 
     good: Revision | None = None
@@ -44,6 +48,8 @@ class UnitRolloutRecord(BaseModel):
     clients_instance: str | None = None
     applied: str = ""
     edit: UnappliedEdit | None = None
+    former_values: tuple[tuple[str, str], ...] = ()
+    retried_failures: tuple[str, ...] = ()
 
     @property
     def attempts(self) -> list[Attempt]:
@@ -99,18 +105,38 @@ class UnitRolloutRecord(BaseModel):
             return self.good
         return last if is_mere_rename(self.good, last) else self.good
 
+    @property
+    def attempts_for_peers(self) -> list[Attempt]:
+        """The attempts without any hash that a hidden value has gone into."""
+        first_ids: dict[tuple[str, str], str] = {}
+        told = []
+        for attempt in self.attempts:
+            # A revision's id has the whole command. Peers only ask whether two attempts try the same.
+            first_id = first_ids.setdefault((attempt.revision, attempt.change), attempt.id)
+            masked = halts.without_hidden_values(attempt)
+            serves_with = masked.change if attempt.serves_with == attempt.change else ""
+            revision = first_id if attempt.revision else ""
+            told.append(dataclasses.replace(masked, revision=revision, serves_with=serves_with))
+        return told
+
     def is_down_by(self, failure: Attempt) -> bool:
         """Returns whether the unit has been stopped for the values of this failure, and has not served since."""
         if self.starting is not None:
-            tried = self.change_to(self.starting)
+            # Without ``restored_keys``: two units that are down by an earlier value must not wait for each other.
+            tried = change_between(self.good, self.starting) if self.good else None
             return tried is not None and halts.repeats_attempt(tried, failure)
         # It could not even be started, as when its new port is taken.
-        down = [(own.change, own.values) for own in self.failed if own.stage == Stage.FAILED]
-        return (failure.change, failure.values) in down
+        down = [own for own in self.failed if own.stage == Stage.FAILED]
+        as_told = map(halts.without_hidden_values, down)
+        return any((own.change, own.values) == (failure.change, failure.values) for own in (*down, *as_told))
 
     def change_to(self, revision: Revision) -> Change | None:
         """Returns the change from the last good revision; ``None`` if nothing differs or the unit never served."""
-        return change_between(self.good, revision) if self.good else None
+        change = change_between(self.good, revision) if self.good else None
+        if change is None:
+            return None
+        restored = frozenset(key for key, _ in change.values.items() & self.former_values)
+        return dataclasses.replace(change, restored_keys=restored)
 
     def record_attempt(self, attempt: Attempt) -> None:
         """Makes this the open attempt, unless the unit is still loading the change of an earlier attempt.
@@ -214,6 +240,7 @@ class UnitRolloutRecord(BaseModel):
         change = self.change_to(revision)
         if change is not None:
             self.last_change = tried
+            self._record_former_values(change)
             # Readiness does not disprove a failure that the clients have shown.
             self.failed = [
                 f for f in self.failed if f.turns_clients_away or not halts.repeats_attempt(change, f)
@@ -231,6 +258,16 @@ class UnitRolloutRecord(BaseModel):
             self.applied = ""
             self.edit = None
         self.starting = None
+
+    def _record_former_values(self, change: Change) -> None:
+        """Remembers the values of the good revision that this change replaces."""
+        before = self.good.all_values if self.good else {}
+        replaced = [(key, before[key]) for key in change.values if key in before]
+        older = [item for item in self.former_values if item not in replaced]
+        self.former_values = (*older, *replaced)[-MAX_FORMER_VALUES:]
+
+    def record_retried_failures(self, failure_ids: Iterable[str]) -> None:
+        self.retried_failures = tuple(failure_ids)
 
     def record_removal(self) -> UnitRolloutRecord:
         """Fails a begun attempt, marks all failures as taken back, and returns a new record of only those.
@@ -264,7 +301,7 @@ def attempt_with(attempt: Attempt, stage: Stage, change: Change | None) -> Attem
     Only ``MAX_FAILED_VALUES`` of the change's values are kept.
     """
     if change is None:
-        return dataclasses.replace(attempt, stage=stage, revision="", change="", values={})
+        return dataclasses.replace(attempt, stage=stage, revision="", change="", values={}, hidden_keys=())
     # Weights that were missing are no value to halt: beside them, the other values would never match again.
     readable = {key: value for key, value in change.values.items() if value != UNREADABLE}
     values = readable or change.values
@@ -276,6 +313,7 @@ def attempt_with(attempt: Attempt, stage: Stage, change: Change | None) -> Attem
         change=change.fingerprint,
         # With only some of them, a failure halts more changes, never fewer.
         values=dict(sorted(values.items())[:MAX_FAILED_VALUES]),
+        hidden_keys=tuple(sorted(change.hidden_keys)),
     )
 
 
@@ -328,7 +366,9 @@ class RolloutRecord(BaseModel):
         attempt = old.attempt and dataclasses.replace(old.attempt, unit=successor)
         failed = [dataclasses.replace(failure, unit=successor) for failure in old.failed]
         failed = [*self.get_or_empty(successor).failed, *failed][-MAX_FAILED:]
-        self.engines[successor] = UnitRolloutRecord(good=old.good, attempt=attempt, failed=failed)
+        self.engines[successor] = UnitRolloutRecord(
+            good=old.good, attempt=attempt, failed=failed, former_values=old.former_values
+        )
         self.engines[unit] = UnitRolloutRecord()
 
     def keep_only(self, units: set[str]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 from pathlib import PurePosixPath
-from typing import Final
+from typing import Any, Final
 
 from pydantic import Field
 
@@ -15,8 +15,10 @@ from kvtierd.plan.model import FileSpec, KeyPlan, NodePlan, UnitSpec, Worker
 from kvtierd.plan.network.closed_ports import ClosedPort, list_closed_ports, units_behind_filter
 from kvtierd.plan.record import Record
 from kvtierd.settings import EngineSettings, Settings
+from kvtierd.settings.hidden import mask_options, mask_section
 
 UNREADABLE: Final = "unreadable"
+HIDDEN: Final = "hidden"  # what peers get in place of the hash of a value that may be a secret
 POOL_KINDS: Final = frozenset({"pool", "meta"})
 POOL_SERVICE: Final = "pool"
 KINDS_WITH_REVISIONS: Final = POOL_KINDS | {"engine"}
@@ -31,7 +33,7 @@ _HASH_CHARS: Final = 10
 CONTENT_KEYS: Final = frozenset(short_hash(key)[:_HASH_CHARS] for key in ("weights", "image"))
 
 Values = Mapping[str, str]
-"""A hash of each value by a hash of its setting's name, as peers get them. A setting without a value has ""."""
+"""A hash of each value by a hash of its setting's name. A setting without a value has ""."""
 
 
 class Contents(Record):
@@ -63,6 +65,7 @@ class Revision(Record):
         files: The generated files that it reads; ``None`` if they are not known.
         pool: Identifies the pool to which MemCache's file among them fits.
         values: A hash of each of its settings and of the pool's, by name.
+        hidden_names: The settings and options whose values may be secrets.
         weights: What is read to identify its weights.
         option_file, option_copy: The path of its ``config`` file, and where a later start gets the file's old text.
         worker: Its entry in the gateway's list.
@@ -73,6 +76,7 @@ class Revision(Record):
     files: tuple[FileSpec, ...] | None = ()
     pool: str = ""
     values: dict[str, str] = Field(default_factory=dict)
+    hidden_names: tuple[str, ...] = ()
     model: str = ""
     role: str = "both"
     image: str = ""
@@ -117,8 +121,8 @@ class Revision(Record):
 
     @property
     def all_values(self) -> Values:
-        """The settings, options, weights and image as short hashes by hashed name, as peers get them."""
-        return _to_peer_values(_named_values(self))
+        """The settings, options, weights and image as short hashes by hashed name."""
+        return _to_short_values(_named_values(self))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -132,6 +136,8 @@ class Change:
         values: The changed ones; none if no setting explains the change, as after an upgrade.
         target: All values of the new revision.
         readable: Whether the new weights and image could be read.
+        hidden_keys: Those of ``values`` whose new values may be secrets.
+        restored_keys: Those of ``values`` that get back a value with which the unit has served before.
     """
 
     revision: str
@@ -140,6 +146,8 @@ class Change:
     values: Values
     target: Values
     readable: bool = True
+    hidden_keys: frozenset[str] = dataclasses.field(default=frozenset(), compare=False)
+    restored_keys: frozenset[str] = dataclasses.field(default=frozenset(), compare=False)
 
 
 def change_between(old: Revision, new: Revision) -> Change | None:
@@ -164,9 +172,10 @@ def change_between(old: Revision, new: Revision) -> Change | None:
         revision=revision_id,
         fingerprint=short_hash(differing) if differing else "",
         services=old.services | new.services,
-        values=_to_peer_values(shared or differing),
+        values=_to_short_values(shared or differing),
         target=new.all_values,
         readable=new.contents.readable,
+        hidden_keys=frozenset(_to_key(name) for name in new.hidden_names if name in differing),
     )
 
 
@@ -214,10 +223,15 @@ def _named_values(revision: Revision) -> dict[str, str]:
     return revision.values | (contents.options or {}) | {"weights": contents.weights, "image": contents.image}
 
 
-def _to_peer_values(values: Mapping[str, str | None]) -> dict[str, str]:
+def _to_short_values(values: Mapping[str, str | None]) -> dict[str, str]:
     """Returns the values by hashed name, both cut to ``_HASH_CHARS``. ``None`` becomes ""."""
     # ``UNREADABLE`` is short enough to stay whole.
-    return {short_hash(key)[:_HASH_CHARS]: (value or "")[:_HASH_CHARS] for key, value in values.items()}
+    return {_to_key(name): (value or "")[:_HASH_CHARS] for name, value in values.items()}
+
+
+def _to_key(name: str) -> str:
+    """Returns a setting's key in ``Values``."""
+    return short_hash(name)[:_HASH_CHARS]
 
 
 def may_be_in_contents(values: Values, revision: Revision) -> bool:
@@ -236,6 +250,11 @@ def hashed_options(options: dict[str, object]) -> dict[str, str]:
     return _hashed_values(_OPTIONS_PREFIX, options)
 
 
+def find_hidden_options(options: dict[str, object]) -> tuple[str, ...]:
+    """Returns the dotted names of the options in a ``config`` file whose values may be secrets."""
+    return _find_masked_names(_OPTIONS_PREFIX, options, mask_options(options))
+
+
 def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revision:
     """Returns the revision of a unit of this plan, without its contents."""
     pool_values = settings.pool.model_dump(mode="json")
@@ -247,6 +266,7 @@ def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revi
             files=files,
             pool=_connection_id(plan),
             values=_hashed_values("", {"pool": pool_values, "meta": meta_values}),
+            hidden_names=_find_masked_names(".meta", meta_values, mask_section(meta_values)),
         )
     # The plan of the last daemon may have an engine that refused settings lack.
     unknown = EngineSettings.model_construct(name=spec.name, plugin=spec.plugin or "")
@@ -263,6 +283,7 @@ def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revi
         files=files,
         pool=pool_id(plan),
         values=_hashed_values("", {"engine": engine_values, "pool": pool_values}),
+        hidden_names=_find_masked_names(".engine", engine_values, mask_section(engine_values)),
         model=engine.model,
         role=engine.role,
         image=(engine.image or "") if engine.runner == "docker" else "",
@@ -301,6 +322,12 @@ def _weights_key_plan(spec: UnitSpec, engine: EngineSettings) -> KeyPlan:
     return KeyPlan(
         weights=tuple(path for path in paths if path.startswith("/")), stated=engine.weights_id or ""
     )
+
+
+def _find_masked_names(prefix: str, table: dict[str, Any], masked: dict[str, Any]) -> tuple[str, ...]:
+    """Returns the dotted names of the table's values that its masked copy does not have."""
+    shown = _hashed_values(prefix, masked)
+    return tuple(name for name, value in _hashed_values(prefix, table).items() if shown.get(name) != value)
 
 
 def _hashed_values(name: str, value: object) -> dict[str, str]:

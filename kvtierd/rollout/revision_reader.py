@@ -16,7 +16,7 @@ from kvtierd.plan.docker import wrapper_options
 from kvtierd.plan.engines.config_file import parse_option_file
 from kvtierd.plan.model import SECRET_MARK, FileSpec, NodePlan
 from kvtierd.rollout.old_start import OldStart, old_files, redirect_key_plan
-from kvtierd.rollout.revision import UNREADABLE, Contents, Revision, hashed_options
+from kvtierd.rollout.revision import UNREADABLE, Contents, Revision, find_hidden_options, hashed_options
 
 REVISION_GONE_CODE = "engine.old-revision-gone"
 READ_AGAIN_SECONDS = 5.0  # while a restart waits, or may have to
@@ -36,11 +36,16 @@ async def with_contents(revision: Revision, identities: IdentityStore) -> Revisi
             weights = sampled.weights or UNREADABLE
     image = await _image_id(revision, revision.image)
     text = await _read_option_text(revision)
-    options = await _hash_options(text)
+    options = None
+    hidden_names = set(revision.hidden_names)
+    if text is not None:
+        in_file = await asyncio.to_thread(_parse_options, text)
+        options = hashed_options(in_file)
+        hidden_names.update(find_hidden_options(in_file))
     contents = Contents(
         real_paths=real_paths, weights=weights, image=image, options=options, option_text=text or ""
     )
-    return revision.model_copy(update={"contents": contents})
+    return revision.model_copy(update={"contents": contents, "hidden_names": tuple(sorted(hidden_names))})
 
 
 async def can_start_again(revision: Revision, plan: NodePlan, identities: IdentityStore) -> bool:
@@ -100,7 +105,8 @@ async def _find_old_start(revision: Revision, plan: NodePlan, identities: Identi
 
 async def read_options(revision: Revision) -> dict[str, str] | None:
     """Returns a hash of each option in the revision's ``config`` file; ``None`` if it cannot be read."""
-    return await _hash_options(await _read_option_text(revision))
+    text = await _read_option_text(revision)
+    return None if text is None else hashed_options(await asyncio.to_thread(_parse_options, text))
 
 
 async def _read_option_text(revision: Revision) -> str | None:
@@ -112,13 +118,6 @@ async def _read_option_text(revision: Revision) -> str | None:
         if not answer.error_number:
             return answer.text
     return None
-
-
-async def _hash_options(text: str | None) -> dict[str, str] | None:
-    """Parses the text of a ``config`` file, and returns a hash of each option; ``None`` without a text."""
-    if text is None:
-        return None
-    return hashed_options(await asyncio.to_thread(_parse_options, text))
 
 
 def _parse_options(text: str) -> dict[str, object]:

@@ -5,7 +5,7 @@ Imports no pydantic: kvtierctl prints differences without it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 
 from kvtierd.base.secrets.files import MASK
@@ -36,6 +36,20 @@ def hidden_in_free_setting(name: str, value: Any) -> Iterator[str]:
 def mask_free_setting(name: str, value: Any, mask: str = MASK) -> Any:
     """Returns a setting's value with ``mask`` for each part that is not known to be harmless."""
     return mask_arguments(value, mask) if _is_command_line(name, value) else mask_value(name, value, mask)
+
+
+def mask_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns an engine's options with a mask for each part that is not known to be harmless."""
+    # More names mean a secret when they are options: --openai-key.
+    return {name: mask_value(f"--{name}", value) for name, value in options.items()}
+
+
+def mask_section(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a section's values, with a mask for each freely chosen part that is not known to be harmless."""
+    masked = dict(values)
+    for name in FREE_SETTINGS.intersection(values):
+        masked[name] = mask_options(values[name]) if name == "args" else mask_free_setting(name, values[name])
+    return masked
 
 
 def _is_command_line(name: str, value: Any) -> bool:

@@ -166,7 +166,11 @@ class Incident:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Attempt:
-    """A unit's claim to the turn, or its failed change; peers.proto explains the fields, which are also stored."""
+    """A unit's claim to the turn, or its failed change; peers.proto explains the fields, which are also stored.
+
+    Attributes:
+        hidden_keys: Those of its change whose values may be secrets. Only its own node has them.
+    """
 
     id: str
     node: str
@@ -180,6 +184,7 @@ class Attempt:
     values: Mapping[str, str] = dataclasses.field(default_factory=dict)
     turns_clients_away: bool = False
     absence: str = ""
+    hidden_keys: tuple[str, ...] = ()
 
 
 class Replica(NamedTuple):
