@@ -8,7 +8,7 @@ from typing import Annotated
 
 import typer
 
-from kvtierd.cli.common import JsonOption, print_json, print_text, warn
+from kvtierd.cli.common import JsonOption, print_json, print_text
 
 plugin_app = typer.Typer(help="Write engine plugins.", no_args_is_help=True)
 
@@ -34,16 +34,10 @@ def new(
     JSON: name, directory, files (relative to it).
     """
     from kvtierd.base.extras import pip_command
-    from kvtierd.testing.new_plugin import find_installed_namesake, write_skeleton
+    from kvtierd.testing.new_plugin import write_skeleton
 
     directory = (dest or Path(f"kvtierd-{name}")).absolute()
     files = write_skeleton(name, directory)
-    namesake = find_installed_namesake(name)
-    if namesake:
-        warn(
-            f"do not install this plugin: it would replace the installed {namesake};"
-            f" choose another name, as in kvtierctl plugin new my-{name}"
-        )
     if as_json:
         print_json({"name": name, "directory": str(directory), "files": [str(f) for f in files]})
         return
@@ -52,5 +46,4 @@ def new(
     shown = directory.relative_to(here) if directory.is_relative_to(here) else directory
     project = str(shown) if shown.is_absolute() else f"./{shown}"  # pip looks a bare name up in the index
     print_text("", f"test it:    pytest {shlex.quote(str(shown))}")
-    if not namesake:
-        print_text(f"install it: {pip_command(project)}")
+    print_text(f"install it: {pip_command(project)}")

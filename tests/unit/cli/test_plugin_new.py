@@ -102,17 +102,31 @@ def test_a_name_that_is_taken(run: Run, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("name", "namesake"), [("vllm", "kvtierd-vllm"), ("own-module", "kvtierd_own_module"), ("my-vllm", "")]
+    ("name", "namesake"),
+    [
+        ("vllm", "own kvtierd-vllm"),
+        ("sglang", "own kvtierd-sglang"),
+        ("vllm-ascend", "own kvtierd-vllm has a driver"),
+        ("other", "installed kvtierd-other"),
+        ("own-module", "installed kvtierd_own_module"),
+    ],
 )
-def test_a_plugin_that_would_replace_an_installed_one_gets_a_warning_in_place_of_the_advice_to_install(
+def test_a_name_that_collides_is_refused_with_one_that_works(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, namesake: str
 ) -> None:
     (tmp_path / "kvtierd_own_module.py").touch()
+    (tmp_path / "kvtierd_other-1.dist-info").mkdir()
     monkeypatch.syspath_prepend(tmp_path)
-    code, out, err = run("plugin", "new", name, "--dest", tmp_path / "p")
-    assert code == 0
-    assert ("pip install" in out) == (not namesake)
-    assert f"would replace the installed {namesake};" in err if namesake else not err
+    monkeypatch.setattr(new_plugin, "load_plugins", lambda: load_plugins([]))
+    code, out, err = run("plugin", "new", name, "--dest", tmp_path / "p", "--json")
+    assert (code, (tmp_path / "p").exists()) == (2, False)
+    assert all(text in out + err for text in ("plugin.name-taken", namesake, f"plugin new my-{name}"))
+    assert run("plugin", "new", f"my-{name}", "--dest", tmp_path / "p")[0] == 0
+
+
+def test_the_names_of_all_bundled_plugins_are_taken() -> None:
+    bundled = {plugin.distribution: set(plugin.drivers) for plugin in load_plugins().plugins}
+    assert {name: set(drivers) for name, drivers in new_plugin.OWN_PLUGINS.items()} == bundled
 
 
 @pytest.mark.parametrize("kind", ["directory", "file", "dangling link"])
