@@ -105,16 +105,34 @@ def test_the_operator_and_the_models_file_overrule_its_name():
 
 
 @pytest.mark.parametrize("args", [{"kv_offloading_size": 100}, RAY])
-def test_an_option_that_defeats_the_pool_is_named_and_never_refused(args):
+def test_an_option_that_defeats_the_pool_leaves_the_engine_without_it(args):
     client = launch(args, pool_placement="standalone")
-    assert (client.clients, "engine.no-pool" in noted(client)) == (0, True)
-    provider = launch(args, pool_placement="engine")
+    assert (client.clients, "engine.no-pool" in noted(client), refused(client)) == (0, True, [])
+
+
+def test_an_engine_that_offloads_by_itself_still_holds_the_pools_memory():
+    provider = launch({"kv_offloading_size": 100}, pool_placement="engine")
     assert (provider.clients, refused(provider)) == (2, [])
     assert provider.pool_support.obstacle
 
 
-def test_ray_keeps_the_pool_of_a_cluster():
-    assert launch(RAY, pool_placement="standalone", **TWO_NODES).clients
+@pytest.mark.parametrize(("args", "placement"), [(RAY, "engine"), (RAY | {"l3": "on"}, "standalone")])
+def test_rays_workers_on_other_hosts_get_no_pool_on_loopback(args, placement):
+    assert refused(launch(args, pool_placement=placement)) == ["engine.pool-out-of-reach"]
+
+
+@pytest.mark.parametrize("placement", ["engine", "standalone"])
+@pytest.mark.parametrize(
+    ("args", "changes"),
+    [
+        (RAY, TWO_NODES),
+        (RAY | {"tensor-parallel-size": 2}, {}),
+        (RAY | {"l3": "on"}, {"meta_service_url": "tcp://10.1.0.1:5000"}),
+    ],
+)
+def test_ray_keeps_a_pool_that_its_workers_can_reach(placement, args, changes):
+    made = launch(args, pool_placement=placement, **changes)
+    assert (made.clients, refused(made)) == (2, [])
 
 
 @pytest.mark.parametrize("place", ["args", "file_args"])

@@ -9,6 +9,7 @@ from kvtierd.host.view import HostView
 from kvtierd.node.planning.inputs import inventory_of_this_host
 from kvtierd.node.planning.model_files import with_model_facts
 from kvtierd.plugins import load_plugins
+from kvtierd.settings import Settings
 from tests.support.plan_lab import configured, engine, host, plan
 
 DRIVERS = load_plugins().drivers
@@ -89,6 +90,16 @@ async def test_by_the_file_of_options(tmp_path, monkeypatch, plugin, text, why):
 def test_a_version_without_the_connector_cannot_be_given_it():
     made = plan(one_engine(VLLM, version="0.11.0", args={"l3": "on"}), host("a3-16dies"), DRIVERS)
     assert [refusal.code for refusal in made.refusals] == ["engine.no-connector"]
+
+
+def test_the_advice_for_ray_over_several_hosts_works():
+    ray = {"tensor-parallel-size": 2, "distributed-executor-backend": "ray"}
+    (refusal,) = plan(one_engine(VLLM, args=ray), host("a2-8cards"), DRIVERS).refusals
+    assert refusal.code == "engine.pool-out-of-reach"
+    assert 'args.l3 = "off", and remove [pool]' in refusal.hint
+    advised = one_engine(VLLM, args=ray | {"l3": "off"})
+    without_pool = Settings.model_validate(advised.model_dump(exclude={"pool"}, exclude_unset=True))
+    assert plan(without_pool, host("a2-8cards"), DRIVERS).refusals == ()
 
 
 def test_a_pool_that_such_engines_would_have_to_hold_is_refused():

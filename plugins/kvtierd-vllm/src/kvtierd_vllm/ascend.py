@@ -67,7 +67,7 @@ from kvtierd_vllm.pool_faults import (
     loads_asynchronously,
     with_safe_loads,
 )
-from kvtierd_vllm.pool_use import decide_pool_use, find_option_obstacle
+from kvtierd_vllm.pool_use import decide_pool_use, find_option_obstacle, refuse_pool_beyond_loopback
 from kvtierd_vllm.rank_servers import (
     identify_whole_engine,
     list_rank_ports,
@@ -151,7 +151,7 @@ class VllmAscendDriver(VllmServer):
         has_connector = not predates_connector(context.version)
         model_support = judge_engine(context, options)
         support = find_option_obstacle(context) or model_support
-        # An engine with such an option may start and serve. If engines hold the pool's memory, it stays in the pool's
+        # An engine with kv-offloading-size starts and serves. If engines hold the pool's memory, it stays in the pool's
         # plan, since the planner refuses a pool that nobody holds.
         deciding = model_support if context.pool_placement == "engine" else support
         uses_pool = decide_pool_use(
@@ -165,6 +165,7 @@ class VllmAscendDriver(VllmServer):
         hazards: tuple[Hazard, ...] = ()
         if uses_pool_itself:
             _check_pool(context, form, options, remarks)
+            refuse_pool_beyond_loopback(context, remarks)
             hazards = () if options.use_layerwise else find_hazards(context)
         conf = layerwise_conf_file(context, options) if uses_pool_itself else None
         files = [conf] if conf else []

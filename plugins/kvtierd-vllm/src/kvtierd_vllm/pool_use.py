@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any, Final
+from urllib.parse import urlsplit
 
 from kvtierd.plugin_api import EngineContext, PoolSupport, Remarks
 from kvtierd_vllm.arguments import options_in_effect
@@ -13,6 +14,7 @@ from kvtierd_vllm.transfer import L3_KEY, read_l3_option
 
 # The values of --convert, and of --task in older versions, with which the engine generates no text.
 _POOLING_TASKS: Final = ("embed", "embedding", "classify", "score", "reward")
+_LOOPBACK: Final = "127.0.0.1"
 
 
 def decide_pool_use(
@@ -63,6 +65,23 @@ def find_option_obstacle(context: EngineContext) -> PoolSupport | None:
             remedy="run kvtierd on all these hosts as one [cluster]",
         )
     return None
+
+
+def refuse_pool_beyond_loopback(context: EngineContext, remarks: Remarks) -> None:
+    """Adds a refusal if Ray would hand the pool's loopback address to workers on hosts that have no endpoint."""
+    is_for_this_host = (
+        len(context.addresses) <= 1 and urlsplit(context.meta_service_url).hostname == _LOOPBACK
+    )
+    if not is_for_this_host or not ray_spans_hosts(context, options_in_effect(context)):
+        return
+    without_pool = f'write args.{L3_KEY} = "off"'
+    if context.pool_placement == "engine":
+        without_pool += ", and remove [pool] if no other engine uses it"
+    remarks.refuse(
+        "engine.pool-out-of-reach",
+        f"Ray starts workers on other hosts, and the pool is only on this host's loopback ({context.meta_service_url})",
+        f"run kvtierd on all these hosts as one [cluster]; or {without_pool}",
+    )
 
 
 def embedding_sign(args_by_name: Mapping[str, Any], embedding_file: str = "") -> str:
