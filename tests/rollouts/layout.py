@@ -11,7 +11,7 @@ from tests.rollouts.world.driver import PLUGIN
 OPTION_FILE = "/etc/engine.yaml"
 FIRST_PORT = 8100
 FEATURES = frozenset(
-    {"group", "pool", "gateway", "config", "flush", "retries", "clients", "long-loads", "revisions"}
+    {"group", "pool", "gateway", "config", "flush", "retries", "clients", "long-loads", "revisions", "hidden"}
 )
 
 
@@ -22,6 +22,7 @@ class Layout:
     An engine's first letter is its model. An engine of model ``w`` spans all the hosts that name the engine.
     The first host is the master and runs the gateway. A cluster always has a pool, as its settings must.
     With ``revisions``, all hosts begin with the same main file and allow revisions.
+    With ``hidden``, the engines' values have names under which kvtierd takes them for possible secrets.
     """
 
     engines_by_host: dict[str, tuple[str, ...]]
@@ -46,6 +47,11 @@ class Layout:
     @property
     def master(self):
         return next(iter(self.engines_by_host))
+
+    @property
+    def name_suffix(self):
+        """The last word in the names of the engines' variables and of the option in their ``config`` file."""
+        return "label" if "hidden" in self.features else "mode"
 
     def address_of(self, host):
         return f"192.0.2.{list(self.engines_by_host).index(host) + 1}"
@@ -130,7 +136,7 @@ class HostSettings:
             f'python = "{python_path("engine")}"',
             f'model = "{model_path(engine[0])}"',
             'host = "0.0.0.0"',
-            *(f'env.{key} = "{self.values[key]}"' for key in "XY"),
+            *(f'env.{key}_{self.layout.name_suffix.upper()} = "{self.values[key]}"' for key in "XY"),
         ]
         lines += [f'env.API_KEY = "{self.api_key}"'] if self.api_key else []
         lines += [f'group = "{engine[0]}"'] if "group" in features else []
@@ -196,7 +202,12 @@ def values_in(text):
     """Returns ``X``, ``Y`` and ``P`` of a main file."""
     tables = tomllib.loads(text)
     python = re.search(r"/opt/python-(\w+)/", tables["meta"]["python"])[1]
-    return tables["engine"][0]["env"] | {"P": python}
+    return values_in_env(tables["engine"][0]["env"]) | {"P": python}
+
+
+def values_in_env(env):
+    """Returns ``X`` and ``Y`` of an engine's variables."""
+    return {name[0]: value for name, value in env.items() if name.startswith(("X_", "Y_"))}
 
 
 # What leaves every unit ready, and turns the clients away. Each edits a host's settings.

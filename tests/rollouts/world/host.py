@@ -119,7 +119,7 @@ class Host:
     def read_file(self, path):
         """Returns the text of the engines' ``config`` file, or of a file that the daemon has written; else ``None``."""
         if path == OPTION_FILE:
-            return f"server-label: {self.settings.values['C']}\n"
+            return f"server-{self.settings.layout.name_suffix}: {self.settings.values['C']}\n"
         is_own_file = Path(path).is_relative_to(self.directory) and Path(path).is_file()
         return Path(path).read_text() if is_own_file else None
 

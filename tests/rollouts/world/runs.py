@@ -8,6 +8,7 @@ import re
 from pathlib import Path
 
 from kvtierd.units.backend import UnitProcess
+from tests.rollouts.layout import values_in_env
 
 
 def is_bad(value):
@@ -131,7 +132,7 @@ def read_values(host, spec):
     if spec.kind != "engine":
         return {}
     weights = host.real_path(option_of(spec, "--model"))
-    values = {"X": spec.env["X"], "Y": spec.env["Y"], "W": Path(weights).name}
+    values = values_in_env(spec.env) | {"W": Path(weights).name}
     if option_file := option_of(spec, "--config"):
         values["C"] = host.read_file(option_file).split()[-1]
     return values

@@ -142,6 +142,16 @@ async def test_hello_is_answered_with_facts_view_and_times_and_both_sides_note_t
     assert other.contact("c").problem
 
 
+async def test_a_hello_and_its_reply_have_only_the_receivers_digest_of_keys(secure, monkeypatch):
+    other = secure.link_of("b")
+    for network in (secure.network, other):
+        facts = NodeFacts("", gateway_key_digests={name: f"for {name}" for name in NAMES})
+        monkeypatch.setattr(network, "_facts", lambda facts=facts: facts)
+    assert await other.send_heartbeats(["a"], 5.0) == {"a"}
+    assert other.links["a"].facts.gateway_key_digests == {"b": "for b"}
+    assert secure.network.links["b"].facts.gateway_key_digests == {"a": "for a"}
+
+
 async def test_a_view_in_a_hello_is_news_for_the_server_too(secure):
     other = secure.link_of("b")
     other.leader_cache.offer(ClusterView(9, "c"), 3, 0.0, "c")

@@ -1,9 +1,11 @@
 """Which host is named for a difference, and when that becomes a problem."""
 
 import dataclasses
+import functools
 
 import pytest
 
+from kvtierd.base.tasks import Job
 from kvtierd.cluster.membership import Membership
 from kvtierd.cluster.peers.facts import Attempt, NodeFacts, PlacedEngine
 from kvtierd.cluster.peers.network import PeerNetwork
@@ -13,7 +15,7 @@ from kvtierd.daemon.difference_watch import SETTLED_SECONDS, DifferenceWatch
 from kvtierd.daemon.host_differences import key_differences, weight_differences
 from kvtierd.node.gateway_keys import GatewayKeys
 from kvtierd.node.state import Node
-from kvtierd.settings import Settings
+from kvtierd.settings import GatewaySettings, Settings
 from kvtierd.settings.cluster import ClusterSettings
 from tests.support.mocks import mock_of
 
@@ -111,3 +113,59 @@ def test_it_is_a_note_for_as_long_as_a_host_tries_a_change(host):
     assert len(host.watch.change_notes()) == 1
     host.peers["a"] = facts(CODER, attempts=(dataclasses.replace(attempt, stage="failed"),))
     assert host.codes_after(SETTLED_SECONDS) == [MISSING, MISSING]
+
+
+class Gateways:
+    """Hosts that exchange their facts. Each runs the gateway ``main`` with this digest of keys, or none with ""."""
+
+    def __init__(self, digests, *, nodes=(), names=None, insecure=False):
+        self.heard = {name: {} for name in digests}
+        self.digests = digests
+        self.watches = {}
+        for name in digests:
+            gateway = GatewaySettings(name=(names or {}).get(name, "main"), nodes=nodes or tuple(digests))
+            network = mock_of(PeerNetwork, facts=facts, links={}, settings=ClusterSettings(insecure=insecure))
+            node = mock_of(
+                Node,
+                name=name,
+                settings=mock_of(Settings, engine=(), gateway=gateway, cluster=ClusterSettings()),
+                membership=mock_of(Membership, network=network, comparable_peer_facts=self.heard[name].copy),
+            )
+            keys = mock_of(GatewayKeys, digest_of_keys_in_force=functools.partial(digests.get, name))
+            self.watches[name] = DifferenceWatch(node, keys, list)
+            self.watches[name].job = mock_of(Job)
+
+    def named(self):
+        """Returns the hosts that report other keys after some rounds."""
+        for _ in range(3):
+            for name, watch in self.watches.items():
+                watch.run_round(None)
+                for peer in self.heard.keys() - {name}:
+                    sent = facts_to_wire(watch.add_facts(NodeFacts(name)).for_peer(peer))
+                    self.heard[peer][name] = facts_from_wire(sent)
+        return [name for name, watch in self.watches.items() if watch.present_problems()]
+
+    def digests_at(self, name):
+        return {digest for sent in self.heard[name].values() for digest in sent.gateway_key_digests.values()}
+
+
+def test_a_gateway_with_other_keys_is_named_until_it_has_the_same():
+    hosts = Gateways({"a": "new", "b": "new", "c": "old"})
+    assert (hosts.named(), hosts.digests_at("c")) == (["c"], {"new"})
+    hosts.digests["c"] = "new"
+    assert hosts.named() == []
+
+
+@pytest.mark.parametrize(
+    ("digest", "options"),
+    [("", {}), ("old", {"names": {"c": "other"}}), ("old", {"nodes": ("a", "b")})],
+    ids=["without a gateway", "with another gateway", "against the settings"],
+)
+def test_only_a_host_that_should_have_the_keys_gets_their_digest(digest, options):
+    hosts = Gateways({"a": "new", "b": "new", "c": digest}, **options)
+    assert (hosts.named(), hosts.digests_at("b"), hosts.digests_at("c")) == ([], {"new"}, set())
+
+
+def test_no_digest_travels_without_mutual_tls():
+    hosts = Gateways({"a": "new", "b": "old"}, insecure=True)
+    assert (hosts.named(), hosts.digests_at("a"), hosts.digests_at("b")) == ([], set(), set())

@@ -59,7 +59,8 @@ class Host:
 
     def reload(self, value, **env):
         node = self.node
-        engine = EngineSettings(name="e", plugin="x", env={"VALUE": value} | env, **self.engine)
+        harmless = {"MODE": value.replace(" ", "-")}
+        engine = EngineSettings(name="e", plugin="x", env=harmless | env, **self.engine)
         cluster = SimpleNamespace(
             peers=[SimpleNamespace(name=name, address="127.0.0.1") for name in self.peers]
         )
