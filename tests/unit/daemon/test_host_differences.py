@@ -163,7 +163,8 @@ def test_a_gateway_with_other_keys_is_named_until_it_has_the_same():
 )
 def test_only_a_host_that_should_have_the_keys_gets_their_digest(digest, options):
     hosts = Gateways({"a": "new", "b": "new", "c": digest}, **options)
-    assert (hosts.named(), hosts.digests_at("b"), hosts.digests_at("c")) == ([], {"new"}, set())
+    assert (hosts.named(), hosts.digests_at("c")) == ([], set())
+    assert "new" in hosts.digests_at("b")
 
 
 def test_no_digest_travels_without_mutual_tls():

@@ -14,10 +14,10 @@ ARGS = {"max-model-len": 4096, "upload": "hunter2"}
 
 
 @pytest.fixture
-async def parts(tmp_path):
+async def parts(tmp_path, monkeypatch):
     node = make_node(tmp_path, UNIT)
     node.membership = mock_of(Membership, is_clustered=True, peer_facts=lambda _: {})
-    node.spanned_nodes = lambda _: (node.name, "other")
+    monkeypatch.setattr(type(node), "spanned_nodes", lambda *_: (node.name, "other"))
     parts = MultiHostEngines(node)
     yield parts
     parts.cancel()
