@@ -157,7 +157,7 @@ MUTANTS = (
     Mutant("nothing automatic tries again", "nothing_automatic_tries_again",
            decision.halting_failures, "halting += repeated", "pass"),
     Mutant("two units that have failed do not halt each other", "engines_that_have_both_failed_try_in_turn",
-           decision.halting_failures, "elif repeated:", "elif False:"),
+           decision.halting_failures, "elif repeated or", "elif"),
     Mutant("a unit that is down goes before another retry", "retry_waits_for_an_engine_that_is_down",
            decision.halting_failures, "if halts.is_unit_down(failure)]", "if False]"),
     Mutant("a unit that turns clients away goes first", "engine_that_turns_clients_away_tries_first",

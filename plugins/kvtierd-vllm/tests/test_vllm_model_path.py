@@ -4,7 +4,7 @@ import json
 
 import pytest
 from kvtierd_vllm.ascend import VllmAscendDriver
-from vllm_contexts import context, noted, option, refused
+from vllm_contexts import TWO_NODES, context, noted, option, refused
 from vllm_plans import planned, settings_of
 
 MODEL = "/data/weights/Qwen-7B-Chat"
@@ -33,7 +33,7 @@ def test_the_path_is_kept_where_it_is_wanted_or_needed(args, env):
     assert (guarded.argv[2], guarded.kv_inputs.weights) == (MODEL, (MODEL,))
     assert "engine.path-kept" not in noted(guarded)
 
-    made = launch(args, env, allows_patches=False)
+    made = launch(args, env, allows_patches=False, addresses=TWO_NODES["addresses"])
     assert (made.argv[2], made.kv_inputs, refused(made)) == (MODEL, None, [])
     assert "--keep-model-path" not in made.argv
     (note,) = (note for note in made.notes if note.code == "engine.path-kept")
