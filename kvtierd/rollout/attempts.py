@@ -586,11 +586,21 @@ class AttemptTracker:
             ):
                 self.record.record_disproved(failure.id)
         if change is not None:
-            retried = [failure for failure in self.open_failures() if halts.repeats_by_name(change, failure)]
-            record.record_retried_failures(failure.id for failure in retried)
+            record.record_retried_failures(self._find_retried_failures(unit, change))
         record.record_ready(
             revision, instance, self.make_attempt(unit, Stage.TRYING, change) if change else None
         )
+
+    def _find_retried_failures(self, unit: str, change: Change) -> Iterator[str]:
+        """Yields the ids of the failures whose hidden settings get new values with this change of the unit.
+
+        The engine's other parts answer for their own failures, since they may serve with their old values.
+        """
+        other_nodes = set(self._nodes_of(unit)) - {self._node.name}
+        for failure in self.open_failures():
+            is_of_other_part = failure.unit == unit and failure.node in other_nodes
+            if not is_of_other_part and halts.repeats_by_name(change, failure):
+                yield failure.id
 
 
 def _tries_change(attempt: Attempt) -> bool:

@@ -146,6 +146,8 @@ MUTANTS = (
            halts._brings_new_value, " and key not in change.restored_keys", ""),
     Mutant("two failures of a hidden value do not wait for each other", "hidden_values_of_two_failures_wait_for_no_one",
            decision.halting_failures, "halts.repeats_by_name(change, own)", "False"),
+    Mutant("a part does not answer for another's hidden value", "hidden_value_of_a_follower_outlasts_its_heads_correction",
+           AttemptTracker._find_retried_failures, "not is_of_other_part and", ""),
     Mutant("their keys are halted while the unit is down", "halt_covers_a_value_of_the_host",
            halts.blocks_keys, "is_unit_down(failure) and", "False and"),
     Mutant("their keys are free once the unit serves", "other_values_go_on_once_the_failed_engine_serves",
