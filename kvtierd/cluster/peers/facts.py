@@ -158,7 +158,11 @@ class Incident:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Attempt:
-    """A unit's claim to the turn, or its failed change; peers.proto explains the fields, which are also stored."""
+    """A unit's claim to the turn, or its failed change; peers.proto explains the fields, which are also stored.
+
+    Attributes:
+        hidden_keys: Those of its change whose values may be secrets. Only its own node has them.
+    """
 
     id: str
     node: str
@@ -172,6 +176,7 @@ class Attempt:
     values: Mapping[str, str] = dataclasses.field(default_factory=dict)
     turns_clients_away: bool = False
     absence: str = ""
+    hidden_keys: tuple[str, ...] = ()
 
 
 class Replica(NamedTuple):
@@ -199,14 +204,6 @@ class PlacedEngine(NamedTuple):
     role: str = ""
     spans_hosts: bool = False
     weights_digest: str = ""
-
-
-class KeyFacts(NamedTuple):
-    """A running gateway's side of the comparison of API keys; see ``key_match``."""
-
-    gateway: str
-    offer: bytes
-    answers: Mapping[str, bytes]
 
 
 class ShutdownNotice(enum.StrEnum):
@@ -258,6 +255,8 @@ class NodeFacts:
         disproved_attempts: The ids of failed attempts with whose values a unit has served.
         follower_halts: By unit, why the change of a multi-host engine's follower on this node is halted.
         ports: For the peers' packet filters; ``None`` until it has looked.
+        gateway_name: Of its running gateway; "" if it compares no API keys.
+        gateway_key_digests: One digest of all API keys of that gateway, under the name of each peer that may get it.
     """
 
     node: str
@@ -296,8 +295,14 @@ class NodeFacts:
     proofs: tuple[ProofFacts, ...] = ()
     ports: PortFacts | None = None
     placed_engines: tuple[PlacedEngine, ...] = ()
-    gateway_keys: KeyFacts | None = None
     marks: tuple[MaintenanceMark, ...] = ()
+    gateway_name: str = ""
+    gateway_key_digests: Mapping[str, str] = dataclasses.field(default_factory=dict, repr=False)
+
+    def for_peer(self, peer: str) -> NodeFacts:
+        """Returns the facts without what only other peers may get."""
+        digests = {name: digest for name, digest in self.gateway_key_digests.items() if name == peer}
+        return dataclasses.replace(self, gateway_key_digests=digests)
 
 
 def describe_mismatches(mine: NodeFacts, theirs: NodeFacts, *, in_version: bool = True) -> dict[str, str]:

@@ -132,8 +132,11 @@ _last_facts: Final[dict[str, tuple[NodeFacts, pb.NodeFacts]]] = {}  # by node, s
 
 def facts_to_wire(facts: NodeFacts) -> pb.NodeFacts:
     memory = None if facts.memory is None else encode(pb.HostMemory, facts.memory)
-    wire = pb.NodeFacts(uptime_seconds=facts.uptime_seconds, memory=memory)
-    wire.MergeFrom(_encode_lasting_facts(dataclasses.replace(facts, uptime_seconds=0.0, memory=None)))
+    wire = pb.NodeFacts(
+        uptime_seconds=facts.uptime_seconds, memory=memory, gateway_key_digests=facts.gateway_key_digests
+    )
+    lasting = dataclasses.replace(facts, uptime_seconds=0.0, memory=None, gateway_key_digests={})
+    wire.MergeFrom(_encode_lasting_facts(lasting))
     return wire
 
 

@@ -117,6 +117,6 @@ def test_every_fact_has_its_field_in_the_protocol():
     assert list_lost_fields(ClusterView, pb.View.DESCRIPTOR) == []
     assert list_lost_fields(Confirmation, pb.ReportWorkersReply.DESCRIPTOR) == []
     assert list_lost_fields(WorkerReport, pb.ReportWorkersRequest.DESCRIPTOR) == ["EngineEntry.worker"]
-    # The receiver knows these.
-    known = ["Attempt.node", "ClosedPort.to_accounts", "ClosedPort.to_hosts"]
+    # The receiver knows these, or must not learn them.
+    known = ["Attempt.node", "Attempt.hidden_keys", "ClosedPort.to_accounts", "ClosedPort.to_hosts"]
     assert list_lost_fields(NodeFacts, pb.NodeFacts.DESCRIPTOR) == known
