@@ -45,6 +45,7 @@ ENGINE = {
         "VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS": "1800",  # vLLM itself gives a step up after 300 s
     },
     "args": {
+        "l3": "off",
         "dtype": "float32",
         "enforce-eager": True,
         "max-num-seqs": 4,

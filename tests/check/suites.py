@@ -23,7 +23,6 @@ SUITE_OF_PATH = {
     "tests/systemd/": "systemd",
     "tests/engines/test_connectors.py": "timed_engines",
     "tests/engines/test_vllm_cpu.py": "timed_engines",
-    "tests/engines/test_vllm_cpu_direct.py": "timed_engines",
     "tests/engines/test_guard_table.py": "pool_guard",
     "tests/engines/": "engines",
     "tests/guide/": "guide",

@@ -191,19 +191,12 @@ def test_a_failed_join_is_named_and_tried_again(warm_tier: RealTier) -> None:
     engine.await_saved(31)
 
 
-@pytest.mark.parametrize(
-    "store",
-    [
-        "kvtierd_refengine.l3store import MemcacheStore; store = MemcacheStore()",
-        "kvtierd_vllm.connector.store import MemcacheStore; store = MemcacheStore(lookups_only=False)",
-    ],
-    ids=["refengine", "vllm"],
-)
-def test_other_threads_run_while_a_store_closes(warm_tier: RealTier, store: str) -> None:
+def test_other_threads_run_while_a_store_closes(warm_tier: RealTier) -> None:
     """With the MetaService frozen, ``close`` waits. If it kept the interpreter lock, the script would too."""
     script = f"""
-from {store}
 import os, signal, threading
+from kvtierd_refengine.l3store import MemcacheStore
+store = MemcacheStore()
 assert store.open() == 0
 os.kill({warm_tier.units[0].pid}, signal.SIGSTOP)
 closing = threading.Thread(target=store.close)

@@ -21,7 +21,6 @@ print("second init:", join(), flush=True)
 sys.stdin.readline()
 """
 REFENGINE = "from kvtierd_refengine.l3store import MemcacheStore; join = MemcacheStore().open"
-VLLM = "from kvtierd_vllm.connector.store import MemcacheStore; join = MemcacheStore(lookups_only=False).open"
 PLAIN = (
     "import memcache_hybrid; store = memcache_hybrid.DistributedObjectStore(); join = lambda: store.init(0)"
 )
@@ -42,9 +41,8 @@ def count_failed_saves(tier, prepare):
     return sum(client.put(f"key-{number}", size=BLOCK_BYTES) != 0 for number in range(BLOCKS))
 
 
-@pytest.mark.parametrize("prepare", [REFENGINE, VLLM], ids=["refengine", "vllm"])
-def test_saves_reach_a_provider_that_joined_at_its_second_try(real_tier, prepare):
-    assert count_failed_saves(real_tier, prepare) == 0
+def test_saves_reach_a_provider_that_joined_at_its_second_try(real_tier):
+    assert count_failed_saves(real_tier, REFENGINE) == 0
 
 
 def test_control_a_plain_second_init_joins_at_other_addresses(real_tier):

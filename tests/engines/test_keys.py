@@ -13,7 +13,7 @@ from tests.engines.connector_lab import BLOCK_TOKENS, REQUEST_SECONDS, WITHOUT_G
 from tests.engines.rank_lab import MODEL_NAME, RankLab, want_engine
 from tests.guide import programs
 from tests.support.demo_node import kvtierctl
-from tests.support.environments import VLLM_ASCEND_0_13, VLLM_CPU, environment, python_of
+from tests.support.environments import VLLM_ASCEND_0_13, environment
 from tests.support.nodes import merge
 
 KEY = "client-key-0123456789"
@@ -68,8 +68,7 @@ def want(kind, directory):
         case "0.30-args":
             return Wanted("e", "async", settings=merge(vllm, {"args": {"api-key": KEY}}))
         case "cpu-args":
-            own = {"plugin": "vllm-cpu", "python": python_of(VLLM_CPU), "args": {"api-key": KEY}}
-            own["env"] = {"VLLM_CACHE_ROOT": environment(VLLM_CPU) / "cache"}
+            own = {"plugin": "vllm-cpu", "args": {"api-key": KEY}}
             return Wanted("e", "async", settings=merge(vllm, own))
     return want_engine("e", "sglang", 1, keyed | {"args": {"config": config}})
 

@@ -1,4 +1,4 @@
-"""The driver ``vllm-cpu`` and kvtierd's own connector under the real daemon, with a small real model.
+"""The driver ``vllm-cpu`` with the pool under the real daemon, with a small real model.
 
 A start of vLLM takes most of a minute, so the tests share one engine and run in the order of this file.
 """
@@ -10,7 +10,6 @@ import http.client
 import json
 import os
 import random
-import signal
 import statistics
 import subprocess
 import sys
@@ -20,25 +19,20 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import psutil
 import pytest
 
 from kvtierd.plan.model import NodePlan
 from kvtierd.workload.demo import ENGINE
+from tests.engines.connector_lab import IN_ENGINE
 from tests.engines.vllm_cpu_client import (
-    ARGS,
     BLOCK,
-    ENV,
     FULL_BLOCKS,
-    LONGER_TOKENS,
-    MAX_ADDED_SECONDS,
     MODEL,
-    PROMPT_TOKENS,
     READY_SECONDS,
     Client,
     until_the_pool_has,
 )
-from tests.support.environments import VLLM_CPU, python_of
+from tests.support.environments import STAND_INS, VLLM_ASCEND, environment, python_of
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
@@ -46,7 +40,6 @@ DOCUMENTS = 6
 WORDS = 700  # about 1,000 tokens
 L1_BLOCKS = 27  # three documents: with six, most repeats come from the pool
 MAX_SILENCE_SECONDS = 15
-RESTART_CPU_SECONDS = 2.0  # the next MetaService and the purge start on the cores that the engine computes on
 
 pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
 
@@ -54,13 +47,25 @@ pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(1500)]
 @pytest.fixture(scope="module")
 def node() -> Iterator[RealNode]:
     """No shutdown-timeout in the settings: the driver's default is what is tested."""
+    hub_env = {
+        name: os.environ[name] for name in os.environ if name.startswith("HF_") and "TOKEN" not in name
+    }
     engine = {
         "plugin": "vllm-cpu",
-        "python": python_of(VLLM_CPU),
+        "python": python_of(VLLM_ASCEND),
         "model": MODEL,
-        "args": ARGS | {"num-gpu-blocks-override": L1_BLOCKS},
-        "env": ENV
-        | {name: os.environ[name] for name in os.environ if name.startswith("HF_") and "TOKEN" not in name},
+        "args": {
+            "dtype": "float32",  # bfloat16 is very slow without AVX-512
+            "max-model-len": 2048,
+            "enforce-eager": True,
+            "num-gpu-blocks-override": L1_BLOCKS,
+        },
+        "env": {
+            "VLLM_CACHE_ROOT": environment(VLLM_ASCEND) / "cache",
+            "PYTHONPATH": IN_ENGINE,
+            "ASCEND_STAND_INS": STAND_INS,
+            **hub_env,
+        },
     }
     with RealNode(
         {"pool": {"dram": "1GiB"}, "engine": {ENGINE: engine}}, ready_seconds=READY_SECONDS
@@ -73,14 +78,6 @@ def engine(node: RealNode) -> Client:
     plan = NodePlan.model_validate_json(node.client.get_plan(all_fields=True).plan_json)
     (flush,) = plan.unit(f"kvtier-engine-{ENGINE}").talk.flush["L1"]
     return Client(node.engine_port, flush.bearer_file)
-
-
-def said(node: RealNode) -> str:
-    """What the connector and the scheduler said last, for the message of a failed test."""
-    lines = engine_log(node).splitlines()
-    return "\n".join(
-        line[:160] for line in lines if "kvtierd: " in line or "POST /v1" in line or "Engine 000" in line
-    )[-4000:]
 
 
 def engine_log(node: RealNode) -> str:
@@ -105,7 +102,7 @@ def tokenizer() -> Path:
     """The file of the model on huggingface.co, by the engine's own client."""
     code = f"import huggingface_hub as hub; print(hub.hf_hub_download({MODEL!r}, 'tokenizer.json'))"
     done = subprocess.run(
-        [python_of(VLLM_CPU), "-c", code], check=True, timeout=180, capture_output=True, text=True
+        [python_of(VLLM_ASCEND), "-c", code], check=True, timeout=180, capture_output=True, text=True
     )
     return Path(done.stdout.strip())
 
@@ -197,78 +194,12 @@ def test_ttft_at_half_hits_and_what_the_curve_had_said(
     assert half < 0.7 * cold
 
 
-def test_the_pool_gives_what_the_engine_has_forgotten(engine: Client) -> None:
-    cold, local, pool = engine.hits_of(lambda: engine.ask(1, answer_tokens=24))
-    assert (local, pool) == (0, 0)
-    until_the_pool_has(engine, 1)
-    engine.flush_local()
-    restored, local, pool = engine.hits_of(lambda: engine.ask(1, answer_tokens=24))
-    assert (local, pool) == (0, FULL_BLOCKS * BLOCK)
-    again, local, pool = engine.hits_of(lambda: engine.ask(1, answer_tokens=24))
-    assert (local, pool) == (FULL_BLOCKS * BLOCK, 0)
-    print(
-        f"TTFT cold {cold.first_seconds:.2f} s, from the pool {restored.first_seconds:.2f} s: {cold.text!r}"
-    )
-    assert cold.text.strip()
-    assert cold.text == restored.text == again.text
-
-
-def test_a_longer_prompt_loads_its_beginning_and_saves_the_rest(engine: Client) -> None:
-    until_the_pool_has(engine, 2)
-    engine.flush_local()
-    # The same letters come first: prefill in chunks continues behind the loaded blocks.
-    longer, _, pool = engine.hits_of(lambda: engine.ask(2, tokens=LONGER_TOKENS))
-    assert pool == (PROMPT_TOKENS // BLOCK) * BLOCK
-    longest = ((LONGER_TOKENS - 1) // BLOCK) * BLOCK
-
-    def all_of_it() -> bool:
-        engine.flush_local()
-        answer, _, found = engine.hits_of(lambda: engine.ask(2, tokens=LONGER_TOKENS))
-        return found == longest and answer.text == longer.text
-
-    assert wait_until(all_of_it, what="the longer prompt comes from the pool")
-
-
 def test_kvtierctl_verify_proves_the_tiers(node: RealNode) -> None:
     proof = kvtierctl("--settings", node.settings, "verify", ENGINE, "--yes")
     tiers = {step["name"]: (step["l1"], step["l3"]) for step in proof["steps"]}
     whole = tiers["warm"][0]
     assert whole >= 2 * BLOCK
     assert tiers == {"cold": (0, 0), "warm": (whole, 0), "restored": (0, whole), "again": (whole, 0)}
-
-
-def ask_through(engine: Client, seconds: float, first_seed: int) -> list[float]:
-    """Asks new and old prompts for so long; every one must be answered. How long each took."""
-    took = []
-    deadline = time.monotonic() + seconds
-    number = 0
-    while time.monotonic() < deadline:
-        # Every other prompt is one that the pool knows, so that lookups hit and loads happen.
-        engine.flush_local()
-        took.append(engine.ask(6 if number % 2 else first_seed + number).seconds)
-        number += 1
-    return took
-
-
-@pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "hung"])
-def test_a_metaservice_that_dies_or_hangs_costs_no_request(
-    node: RealNode, engine: Client, blow: signal.Signals
-) -> None:
-    until_the_pool_has(engine, 6)
-    cold = max(engine.ask(seed).seconds for seed in range(100 + blow * 10, 103 + blow * 10))
-    process = psutil.Process(node.pid("meta-main"))
-    victim = next(
-        (p for p in [process, *process.children(recursive=True)] if "run_meta" in " ".join(p.cmdline())),
-        process,
-    )
-    victim.send_signal(blow)
-    took = ask_through(engine, 8, 1000 * blow)
-    added = MAX_ADDED_SECONDS + (RESTART_CPU_SECONDS if blow == signal.SIGKILL else 0)
-    assert max(took) < cold + added, (took, said(node))
-    with contextlib.suppress(psutil.NoSuchProcess):  # kvtierd has replaced it
-        victim.send_signal(signal.SIGCONT)
-    node.wait_ready()
-    until_the_pool_has(engine, 7)
 
 
 def stream_through_restart(node: RealNode, *, max_tokens: int, choices: int = 1) -> list[str]:
@@ -304,16 +235,7 @@ def test_a_restart_finishes_a_stream_and_the_first_request_after_it_hits(
     node.wait_ready()
     after, local, pool = engine.hits_of(lambda: engine.ask(4))
     assert (local, pool) == (0, FULL_BLOCKS * BLOCK)
-    assert after.text == before.text
-
-
-def test_a_reset_of_the_pool_makes_everything_cold_and_saves_anew(engine: Client) -> None:
-    """After the test above: a reset gives the process keys of its own, which the next one does not have."""
-    until_the_pool_has(engine, 5)
-    engine.flush_all()
-    _, local, pool = engine.hits_of(lambda: engine.ask(5))
-    assert (local, pool) == (0, 0)
-    until_the_pool_has(engine, 5)
+    assert after == before
 
 
 def test_a_stream_that_does_not_fit_into_the_deadline_ends_with_an_error(node: RealNode) -> None:

@@ -35,6 +35,7 @@ def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             "data-parallel-size-local": 1,
             "data-parallel-rpc-port": free_ports(1)[0],
             "api-server-count": 1,
+            "l3": "off",
         },
         "env": {"VLLM_HOST_IP": "127.0.0.1", "LAB_FORK": "1"},
     }

@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
-import kvtierd_vllm
 import pytest
-from kvtierd_vllm import cpu
 from kvtierd_vllm.cpu import VllmCpuDriver
 from kvtierd_vllm.serving import FATAL_PATTERNS
-from vllm_contexts import context, noted, option, refused, transfer
+from vllm_contexts import context, noted, refused, transfer
 
-from kvtierd.plan.engine import IDENTITY_MARK, TierTokens
+from kvtierd.plan.engine import TierTokens
 from kvtierd.plan.engine_profile import argument_problems
-from kvtierd.plan.model import HttpProbe
+from kvtierd.plan.inventory import Inventory, MemcacheInstall
 
 DRIVER = VllmCpuDriver()
 LOGS = Path(__file__).parents[3] / "tests/fixtures/engines/vllm"
@@ -25,144 +21,70 @@ LOGS = Path(__file__).parents[3] / "tests/fixtures/engines/vllm"
 
 def cpu_context(**changes: Any) -> Any:
     values = {
-        "series": "emulated", "devices": (), "version": "0.32.0+cpu", "model": "/models/tiny", "args": {},
+        "series": "emulated", "devices": (), "version": "0.30.0+cpu", "model": "/models/tiny", "args": {},
         "memcache_env": {"LD_LIBRARY_PATH": "/emulated/lib", "ASCEND_HOME_PATH": "/emulated"},
     }  # fmt: skip
     return context(**(values | changes))
 
 
-def test_the_launch() -> None:
-    made = DRIVER.launch(cpu_context(args={"max-model-len": 8192, "served-model-name": "tiny"}))
-    assert (refused(made), noted(made)) == ([], [])
-    assert made.argv[:3] == ("/venv/bin/vllm", "serve", "/models/tiny")
-    assert option(made, "--host") == "127.0.0.1"
-    assert option(made, "--port") == "8113"
-    assert option(made, "--max-model-len") == "8192"
-    assert "--enable-prompt-tokens-details" in made.argv
-    assert transfer(made) == {
-        "kv_connector": "KvtierConnector",
-        "kv_connector_module_path": "kvtierd_vllm.connector",
-        "kv_role": "kv_both",
-        "kv_load_failure_policy": "recompute",
-        "kv_connector_extra_config": {"namespace": "kv", "weights": IDENTITY_MARK},
-    }
-    assert (
-        made.env.items()
-        >= {
-            "MMC_LOCAL_CONFIG_PATH": "/var/lib/kvtierd/conf/mmc-local.conf",
-            "PYTHONHASHSEED": "0",
-            "VLLM_CPU_KVCACHE_SPACE": "1",
-            "HF_HUB_OFFLINE": "1",
-            "VLLM_NO_USAGE_STATS": "1",
-            "DO_NOT_TRACK": "1",
-            "LD_LIBRARY_PATH": "/emulated/lib",
-            "ASCEND_HOME_PATH": "/emulated",
-        }.items()
+def installed(**packages: str) -> Inventory:
+    install = MemcacheInstall(runtime="wheel", python="/venv/bin/python", packages=packages)
+    return context().inventory.model_copy(update={"memcache": (install,)})
+
+
+def test_it_has_upstreams_connector_and_the_pool_guard() -> None:
+    made = DRIVER.launch(
+        cpu_context(inventory=installed(**{"vllm": "0.30.0+cpu", "vllm-ascend": "0.30.0rc2"}))
     )
-    assert made.clients == 1
-    assert made.readiness.probes == (HttpProbe(url="http://127.0.0.1:8113/health"),)
-    assert made.readiness.deadline_seconds == 300
+    assert (refused(made), noted(made)) == ([], [])
+    assert transfer(made)["kv_connector"] == "AscendStoreConnector"
+    assert [patch.name for patch in made.patches] == ["pool guard"]
+    assert "--enable-prompt-tokens-details" in made.argv
+    assert (made.env["VLLM_CPU_KVCACHE_SPACE"], made.env["HF_HUB_OFFLINE"]) == ("1", "1")
+
+
+@pytest.mark.parametrize(("workers", "devices"), [(1, "0"), (2, "0,1")])
+def test_each_worker_gets_an_emulated_device(workers: int, devices: str) -> None:
+    made = DRIVER.launch(cpu_context(args={"tensor-parallel-size": workers}))
+    assert (made.clients, made.env["ASCEND_RT_VISIBLE_DEVICES"], refused(made)) == (workers, devices, [])
+
+
+def test_more_workers_than_a_host_has_devices_are_refused() -> None:
+    made = DRIVER.launch(cpu_context(args={"tensor-parallel-size": 10**12}))
+    assert refused(made) == ["engine.too-few-devices"]
 
 
 def test_a_model_of_the_hub_may_be_downloaded_and_has_time_for_it() -> None:
     made = DRIVER.launch(cpu_context(model="HuggingFaceTB/SmolLM2-135M-Instruct"))
     assert "HF_HUB_OFFLINE" not in made.env
-    assert made.readiness.deadline_seconds > 1800
-    offline = cpu_context(model="HuggingFaceTB/SmolLM2-135M-Instruct", env={"HF_HUB_OFFLINE": "1"})
-    assert DRIVER.launch(offline).env["HF_HUB_OFFLINE"] == "1"
+    assert made.readiness.deadline_seconds >= 1800
 
 
-def test_operators_may_change_the_rest() -> None:
+def test_what_the_operator_writes_wins() -> None:
     made = DRIVER.launch(
         cpu_context(
-            env={"VLLM_CPU_KVCACHE_SPACE": "4", "PYTHONPATH": "/mine"},
-            args={
-                "enable-prompt-tokens-details": False,
-                "kv-transfer": {"namespace": "b", "lane_bytes": 1024},
-            },
+            devices=(3,), env={"VLLM_CPU_KVCACHE_SPACE": "4"}, args={"enable_prompt_tokens_details": False}
         )
     )
-    assert made.env["VLLM_CPU_KVCACHE_SPACE"] == "4"
-    assert made.env["PYTHONPATH"].endswith(":/mine")
+    assert (made.env["VLLM_CPU_KVCACHE_SPACE"], made.env["ASCEND_RT_VISIBLE_DEVICES"]) == ("4", "3")
     assert "--no-enable-prompt-tokens-details" in made.argv
     assert "--enable-prompt-tokens-details" not in made.argv
-    assert transfer(made)["kv_connector_extra_config"] == {
-        "namespace": "b",
-        "lane_bytes": 1024,
-        "weights": IDENTITY_MARK,
-    }
 
 
-def test_without_l3_it_has_no_connector_and_no_rank() -> None:
-    made = DRIVER.launch(cpu_context(args={"l3": "off", "enable-prefix-caching": False}))
+def test_vllm_alone_is_refused_the_pool_with_the_step_that_mends_it() -> None:
+    made = DRIVER.launch(cpu_context(version="0.32.0+cpu", inventory=installed(vllm="0.32.0+cpu")))
+    (refusal,) = made.refusals
+    assert refusal.code == "engine.no-connector"
+    assert "setup_ascend.py" in refusal.hint
+
+
+@pytest.mark.parametrize(
+    "changes", [{"args": {"l3": "off"}}, {"args": {"runner": "pooling"}}, {"local_conf_path": ""}]
+)
+def test_vllm_alone_runs_without_the_pool(changes: dict[str, Any]) -> None:
+    made = DRIVER.launch(cpu_context(version="0.32.0+cpu", inventory=installed(vllm="0.32.0+cpu"), **changes))
     assert "--kv-transfer-config" not in made.argv
-    assert "--no-enable-prefix-caching" in made.argv
-    assert not any("l3" in word for word in made.argv)
-    assert made.clients == 0
-    assert made.refusals == ()
-    assert DRIVER.launch(cpu_context(args={"l3": "on"})) == DRIVER.launch(cpu_context(args={}))
-    assert refused(DRIVER.launch(cpu_context(args={"l3": "maybe"}))) == ["engine.bad-argument"]
-
-
-def test_refusals_and_notes() -> None:
-    assert refused(DRIVER.launch(cpu_context(args={"kv-transfer": {"namespac": "x"}}))) == [
-        "engine.kv-transfer"
-    ]
-    assert refused(DRIVER.launch(cpu_context(args={"kv-transfer": 3}))) == ["engine.kv-transfer"]
-    assert refused(DRIVER.launch(cpu_context(args={"port": 1}))) == ["engine.owned-argument"]
-    assert refused(DRIVER.launch(cpu_context(env={"PYTHONHASHSEED": "none"}))) == ["engine.hash-seed"]
-    assert noted(DRIVER.launch(cpu_context(version=None))) == ["engine.version-unknown"]
-    assert noted(DRIVER.launch(cpu_context(version="0.37.0"))) == ["engine.version-unknown"]
-    assert noted(DRIVER.launch(cpu_context(version="0.36.0+cpu"))) == []
-    assert noted(DRIVER.launch(cpu_context(devices=(0,)))) == ["engine.devices-unused"]
-
-
-def importable(path: str) -> bool:
-    """Whether an interpreter with nothing else finds the connector's package, and not kvtierd."""
-    code = (
-        "import importlib.util as u, kvtierd_vllm.connector.options\n"
-        "assert u.find_spec('kvtierd') is None and u.find_spec('pydantic') is None\n"
-    )
-    return (
-        subprocess.run(
-            [sys.executable, "-I", "-S", "-c", f"import sys; sys.path.insert(0, {path!r})\n{code}"],
-            check=False,
-            timeout=60,
-        ).returncode
-        == 0
-    )
-
-
-def test_the_engine_finds_the_connector_in_a_source_tree() -> None:
-    made = DRIVER.launch(cpu_context(allows_patches=False))
-    assert made.files == ()
-    assert made.env["PYTHONPATH"] == str(Path(kvtierd_vllm.__file__).parents[1])
-    assert importable(made.env["PYTHONPATH"])
-
-
-def test_the_engine_finds_the_connector_of_an_installed_kvtierd_and_not_its_libraries(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    site = tmp_path / "lib/python3.11/site-packages"
-    site.mkdir(parents=True)
-    (site / "kvtierd_vllm").symlink_to(Path(kvtierd_vllm.__file__).parent)
-    (site / "pydantic").mkdir()
-    monkeypatch.setattr(cpu, "_PACKAGE_DIRECTORY", site / "kvtierd_vllm")
-    made = DRIVER.launch(cpu_context(work_dir=str(tmp_path / "work"), allows_patches=False))
-    (file,) = made.files
-    path = Path(file.path)
-    path.parent.mkdir(parents=True)
-    path.write_text(file.content, encoding="utf-8")
-    assert made.env["PYTHONPATH"] == str(tmp_path / "work/python")
-    assert importable(made.env["PYTHONPATH"])
-
-
-def test_flush() -> None:
-    assert [c.path for c in DRIVER.flush(cpu_context(), frozenset({"L1"}))] == ["/reset_prefix_cache"]
-    both = DRIVER.flush(cpu_context(), frozenset({"L1", "L3"}))
-    assert [(c.method, c.path) for c in both] == [("POST", "/reset_prefix_cache?reset_external=true")]
-    with pytest.raises(ValueError, match="only together with L1"):
-        DRIVER.flush(cpu_context(), frozenset({"L3"}))
+    assert (made.clients, refused(made)) == (0, [])
 
 
 # -- answers

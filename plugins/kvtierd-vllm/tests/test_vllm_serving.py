@@ -41,7 +41,7 @@ def test_kvtierds_looks_stay_out_of_the_access_log_where_the_engine_can(
 @pytest.mark.parametrize(
     ("driver", "version", "args", "passed", "kill_seconds"),
     [
-        (VllmCpuDriver(), "0.32.0", {}, ["25"], 30),
+        (VllmCpuDriver(), "0.32.0", {}, ["55"], 60),
         (VllmCpuDriver(), "0.32.0", {"shutdown-timeout": 0}, ["0"], 5),
         (VllmAscendDriver(), "0.13.0", {}, [], 60),
         (VllmAscendDriver(), "0.17.0", {}, [], 60),

@@ -1,1 +1,1 @@
-"""kvtierd's plugin for vLLM. Imports nothing: the engine's own interpreter loads ``kvtierd_vllm.connector`` through it."""
+"""kvtierd's plugin for vLLM. Imports nothing: an engine's own interpreter runs ``kvtierd_vllm.tiny_model`` through it."""

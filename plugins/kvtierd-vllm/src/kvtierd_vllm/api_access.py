@@ -19,7 +19,7 @@ from kvtierd.plugin_api import (
     Tier,
     merge_env,
 )
-from kvtierd_vllm.api_guard import KEY_PREFIX, KEY_VARIABLE, RESET_KEY_NAME, RESET_PATH, RESET_POOL_QUERY
+from kvtierd_vllm.api_guard import KEY_PREFIX, KEY_VARIABLE, RESET_KEY_NAME, RESET_PATH
 from kvtierd_vllm.api_servers import has_rust_frontend
 from kvtierd_vllm.arguments import canonical_name, options_in_effect
 
@@ -157,27 +157,22 @@ def _reset_key_path(context: EngineContext) -> str:
     return f"{_guard_directory(context)}/{RESET_KEY_NAME}"
 
 
-def flush_calls(
-    context: EngineContext, tiers: frozenset[Tier], *, can_reset_pool: bool
-) -> tuple[HttpCall, ...]:
+def flush_calls(context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
     """Returns the requests that empty these tiers.
 
     Raises:
-        ValueError: for L2, for L3 without L1 or without ``can_reset_pool``, and if the engine has no route for it.
+        ValueError: for L2 and L3, and if the engine has no route for L1.
     """
     if not tiers:
         return ()
     if "L2" in tiers:
         raise ValueError("vLLM has no L2")
-    if "L3" in tiers and not can_reset_pool:
+    if "L3" in tiers:
         raise ValueError("this engine cannot empty L3; kvtierctl purge empties the pool")
-    if "L1" not in tiers:
-        raise ValueError("vLLM empties L3 only together with L1")
-    path = f"{RESET_PATH}?{RESET_POOL_QUERY}" if "L3" in tiers else RESET_PATH
     if why_not_guard(context) is None:
-        return (HttpCall(path=path, bearer_file=_reset_key_path(context)),)
+        return (HttpCall(path=RESET_PATH, bearer_file=_reset_key_path(context)),)
     if _has_developer_routes(context.env):
-        return (HttpCall(path=path),)
+        return (HttpCall(path=RESET_PATH),)
     raise ValueError("vLLM has no request for that without kvtierd's API guard")
 
 

@@ -23,7 +23,6 @@ KEY_VARIABLE: Final = "VLLM_API_KEY"  # vLLM's own, which takes one key
 KEY_PREFIX: Final = "KVTIERD_VLLM_API_KEY_"
 RESET_KEY_NAME: Final = "reset.key"  # beside this file
 RESET_PATH: Final = "/reset_prefix_cache"
-RESET_POOL_QUERY: Final = "reset_external=true"
 OPEN_PATHS: Final = frozenset({"/health", "/metrics"})
 _HEADER_NAME: Final = b"authorization"
 _POLICY_VIOLATION: Final = 1008  # a websocket's close code
@@ -63,8 +62,7 @@ class CacheReset:
         if not (asks_for_reset and _has_key(scope, _read_reset_keys())):
             await self._app(scope, receive, send)
             return
-        includes_pool = scope["query_string"] == RESET_POOL_QUERY.encode()
-        is_empty = await scope["app"].state.engine_client.reset_prefix_cache(reset_connector=includes_pool)
+        is_empty = await scope["app"].state.engine_client.reset_prefix_cache()
         await _send_json(send, 200, {"success": bool(is_empty)})
 
 

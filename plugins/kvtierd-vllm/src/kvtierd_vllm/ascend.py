@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, Final
 
 from kvtierd.plugin_api import (
@@ -12,14 +12,12 @@ from kvtierd.plugin_api import (
     EngineContext,
     EngineLaunch,
     Hazard,
-    HttpCall,
     ImportedEngine,
     ProfileSource,
     Remarks,
-    Tier,
     recorded_profile,
 )
-from kvtierd_vllm.api_access import flush_calls, note_open_routes, with_api_guard, with_secrets_in_env
+from kvtierd_vllm.api_access import note_open_routes, with_api_guard, with_secrets_in_env
 from kvtierd_vllm.api_servers import decide_vllm_serve
 from kvtierd_vllm.arguments import options_in_effect, render_args, with_canonical_names
 from kvtierd_vllm.ascend_env import (
@@ -32,7 +30,6 @@ from kvtierd_vllm.ascend_env import (
 from kvtierd_vllm.command_rules import RULES
 from kvtierd_vllm.forms import (
     STRICT_KEYS_SINCE,
-    VERSIONS,
     AscendForm,
     choose_form,
     parse_major_minor,
@@ -51,7 +48,7 @@ from kvtierd_vllm.known_failures import (
 from kvtierd_vllm.kv_inputs import ascend_kv_inputs, with_identity
 from kvtierd_vllm.kv_port import KV_PORT_PURPOSE, count_ports_of_lower_ranks
 from kvtierd_vllm.model_path import KEEP_PATH_KEY, args_for_linked_model, find_link_obstacle, note_kept_path
-from kvtierd_vllm.model_support import HYBRID_MANAGER_OFF, judge_engine, judge_model, needs_hybrid_manager
+from kvtierd_vllm.model_support import HYBRID_MANAGER_OFF, judge_engine, needs_hybrid_manager
 from kvtierd_vllm.patch_plan import (
     LOAD_GUARD_KEY,
     guard_files,
@@ -75,12 +72,13 @@ from kvtierd_vllm.rank_servers import (
     with_rank_servers,
 )
 from kvtierd_vllm.serving import (
+    READY_SECONDS,
+    RESTART_POLICY,
     VllmServer,
     plan_graceful_stop,
     program_beside,
     quiet_access_log_argv,
     ready_timeout_env,
-    restart_policy,
 )
 from kvtierd_vllm.transfer import (
     L3_KEY,
@@ -93,11 +91,8 @@ from kvtierd_vllm.transfer import (
     handover,
     kv_port,
     read_options,
-    without_store,
 )
 
-READY_SECONDS: Final = 1800.0  # hundreds of GB of weights, then graph capture
-_STOP_SECONDS: Final = 60
 _ADDITIONAL_CONFIG: Final = "additional-config"
 # Where vllm-ascend reads the keys of its JSON options.
 TABLES: Final = {
@@ -105,7 +100,6 @@ TABLES: Final = {
     " vllm_ascend/observability",
     STORE_OPTIONS: "vllm_ascend/distributed",
 }
-_LAYERWISE: Final = re.compile(r'"use_layerwise":\s*true')
 
 
 class VllmAscendDriver(VllmServer):
@@ -113,11 +107,7 @@ class VllmAscendDriver(VllmServer):
 
     name = "vllm-ascend"
     package: str | None = "vllm-ascend"
-    versions = VERSIONS
-    ready_seconds = READY_SECONDS
     command_rules = RULES
-    value_without_pool = staticmethod(without_store)
-    pool_support = staticmethod(judge_model)
 
     def profile(self, version: str | None) -> ProfileSource:
         recorded = recorded_profile("kvtierd_vllm.profiles", "vllm-ascend", version)
@@ -126,15 +116,6 @@ class VllmAscendDriver(VllmServer):
     def import_command(self, command: EngineCommand) -> ImportedEngine | None:
         """Converts a vLLM command to settings; see :func:`kvtierd_vllm.importing.import_command`."""
         return import_command(command, self.profile(None).recorded)
-
-    @staticmethod
-    def miss_memory_seconds(argv: Sequence[str]) -> float:
-        """Returns how long the engine remembers a miss in the pool: 30 s if it may load layer-wise, else 0.
-
-        The layer-wise scheduler of 0.30 does not ask for the block again within that time. Neither the block's save nor
-        a flush makes it forget. An unknown command line may have the option.
-        """
-        return 30.0 if not argv or any(_LAYERWISE.search(word) for word in argv) else 0.0
 
     def launch(self, context: EngineContext) -> EngineLaunch:
         """Returns the engine's command, environment and files, with notes and refusals. Starts nothing.
@@ -183,7 +164,7 @@ class VllmAscendDriver(VllmServer):
         args = _drop_removed_switches(context, remarks)
         if uses_pool_itself and needs_hybrid_manager(context, options):
             args[HYBRID_MANAGER_OFF] = False
-        stop_argv, stop = plan_graceful_stop(context, remarks, default_seconds=_STOP_SECONDS)
+        stop_argv, stop = plan_graceful_stop(context, remarks)
         has_path_in_keys = uses_pool_itself and context.model.startswith("/")
         why_path_is_kept = find_link_obstacle(context, args_by_name, remarks)
         linked = has_path_in_keys and why_path_is_kept is None
@@ -242,7 +223,7 @@ class VllmAscendDriver(VllmServer):
             readiness=follower_readiness(placement, READY_SECONDS)
             if placement.headless
             else self.readiness(context),
-            restart=restart_policy(first_seconds=1.0, longest_seconds=300.0),
+            restart=RESTART_POLICY,
             stop=stop,
             notes=tuple(remarks.notes),
             refusals=tuple(remarks.refusals),
@@ -250,10 +231,6 @@ class VllmAscendDriver(VllmServer):
         if workers:
             launch = with_handover_guard(context, launch)
         return with_api_guard(context, launch)
-
-    def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
-        """Returns the request that empties L1. vllm-ascend's connector cannot empty the pool."""
-        return flush_calls(context, tiers, can_reset_pool=False)
 
 
 def _build_argv_prefix(
@@ -405,7 +382,7 @@ def _build_env(
         **allocator_env(context),
         "PYTHONHASHSEED": DEFAULT_HASH_SEED,
         "HCCL_BUFFSIZE": "1024",
-        **ready_timeout_env(context, READY_SECONDS),
+        **ready_timeout_env(context),
         **({"VLLM_USE_V1": "1"} if form.is_before_0_14 else {}),
         **(interconnect_env(context) if form.is_since_0_31 else {}),
         **placement.env,

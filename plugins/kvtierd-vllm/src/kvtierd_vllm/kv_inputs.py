@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
 from kvtierd.plugin_api import IDENTITY_MARK, EngineContext, KvInputs
@@ -52,20 +52,12 @@ _LONG_NAMES: Final = sorted(
 )
 
 
-def kv_inputs(context: EngineContext) -> KvInputs:
-    """Returns the inputs of the identity: the model, its adapters and the options that change its KV.
-
-    vLLM's block hash has an adapter's name, not its weights.
-    """
-    return _build_kv_inputs(context, lambda _: {})
-
-
 def ascend_kv_inputs(context: EngineContext, form: AscendForm, transfer: TransferOptions) -> KvInputs:
     """Returns the inputs of the identity, with how blocks are split and how their bytes are ordered.
 
     The split has a form that is equal on prefill and decode engines.
     """
-    inputs = _build_kv_inputs(context, lambda flat_args: _find_split(context, transfer, flat_args))
+    inputs = _build_kv_inputs(context, transfer)
     options = inputs.options | _find_layer_grouping(context, transfer)
     shares_layer_memory = (
         transfer.use_layerwise and "layerwise_num_shared_buffers" in transfer.store_options()
@@ -104,11 +96,10 @@ def _find_layer_grouping(context: EngineContext, transfer: TransferOptions) -> d
     return grouping
 
 
-def _build_kv_inputs(
-    context: EngineContext, further_options: Callable[[dict[str, Any]], dict[str, Any]]
-) -> KvInputs:
-    """Returns the weights and options that change the KV, plus those that ``further_options`` derives from the args.
+def _build_kv_inputs(context: EngineContext, transfer: TransferOptions) -> KvInputs:
+    """Returns the weights and options that change the KV, and the sizes by which blocks are split.
 
+    Adapters count, since vLLM's block hash has only their names.
     Options set to "auto" are left out. An absolute path in one of ``_PATH_OPTIONS`` counts among the weights.
     """
     flat_args = _flatten_args(_args_by_full_name(context))
@@ -120,7 +111,7 @@ def _build_kv_inputs(
     given = flat_args.get(_ADAPTERS, [])
     adapters = sorted(map(_parse_adapter, given if isinstance(given, list) else [given]))
     options["adapters"] = [name for name, _ in adapters]
-    options |= further_options(flat_args)
+    options |= _find_split(context, transfer, flat_args)
     weights = (context.model, *(path for _, path in adapters))
     for name in sorted(options):
         if _is_option_listed(_PATH_OPTIONS, name) and _is_absolute_path(options[name]):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+import re
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from kvtierd.plugin_api import (
@@ -19,20 +20,28 @@ from kvtierd.plugin_api import (
     RestartPolicy,
     StartFacts,
     StopPolicy,
+    Tier,
     TierTokens,
 )
 from kvtierd_vllm import lines, start_lines
+from kvtierd_vllm.api_access import flush_calls
 from kvtierd_vllm.arguments import read_count, with_canonical_names
+from kvtierd_vllm.forms import VERSIONS
 from kvtierd_vllm.hosts import place_part
 from kvtierd_vllm.load_lines import read_failed_load
 from kvtierd_vllm.metrics import read_metrics
+from kvtierd_vllm.model_support import judge_model
 from kvtierd_vllm.pool_guard import probes
 from kvtierd_vllm.rank_servers import list_rank_ports, with_rank_servers
 from kvtierd_vllm.records import before_client_text
+from kvtierd_vllm.transfer import without_store
 
+READY_SECONDS: Final = 1800.0  # hundreds of GB of weights, then graph capture
 _QUIET_OPTION: Final = "disable-access-log-for-endpoints"
 _SHUTDOWN_OPTION: Final = "shutdown-timeout"
+_STOP_SECONDS: Final = 60  # from SIGTERM to SIGKILL, unless the operator has set shutdown-timeout
 _EXIT_SECONDS: Final = 5  # for the API server, after the EngineCore has ended
+_LAYERWISE: Final = re.compile(r'"use_layerwise":\s*true')
 
 # Log messages of failures that a restart cannot fix. Transient ones are not listed: a port in use, too little card
 # memory, an unreachable head.
@@ -53,6 +62,9 @@ FATAL_PATTERNS: Final = (
     "cannot open shared object file: No such file",  # without the reason it is ld.so, which skips a preload
 )
 FATAL_EXIT_CODES: Final = (2, 126, 127)  # argparse: wrong usage; the program cannot be run; it is not there
+RESTART_POLICY: Final = RestartPolicy(
+    first_seconds=1.0, longest_seconds=300.0, fatal_patterns=FATAL_PATTERNS, fatal_exit_codes=FATAL_EXIT_CODES
+)
 
 
 class VllmServer:
@@ -60,7 +72,18 @@ class VllmServer:
 
     api_version = API_VERSION
     default_port = 8000
-    ready_seconds: float = 300.0
+    versions = VERSIONS
+    value_without_pool = staticmethod(without_store)
+    pool_support = staticmethod(judge_model)
+
+    @staticmethod
+    def miss_memory_seconds(argv: Sequence[str]) -> float:
+        """Returns how long the engine remembers a miss in the pool: 30 s if it may load layer-wise, else 0.
+
+        The layer-wise scheduler of 0.30 does not ask for the block again within that time. Neither the block's save nor
+        a flush makes it forget. An unknown command line may have the option.
+        """
+        return 30.0 if not argv or any(_LAYERWISE.search(word) for word in argv) else 0.0
 
     def metrics_url(self, context: EngineContext) -> str | None:
         """Returns the URL of /metrics; ``None`` on a headless part, which has no HTTP server."""
@@ -156,6 +179,10 @@ class VllmServer:
         computed = None if prompt is None or cached is None else prompt - cached
         return TierTokens(prompt=prompt, l1=split, l3=split, computed=computed)
 
+    def flush(self, context: EngineContext, tiers: frozenset[Tier]) -> tuple[HttpCall, ...]:
+        """Returns the request that empties L1. vllm-ascend's connector cannot empty the pool."""
+        return flush_calls(context, tiers)
+
     def l3_switch(self, context: EngineContext, *, on: bool) -> tuple[HttpCall, ...]:
         """Unsupported: vLLM creates its KV connector at startup and has no request to remove it.
 
@@ -173,20 +200,10 @@ class VllmServer:
         urls = (context.model_copy(update={"port": port}).url for port in ports)
         return Readiness(
             probes=tuple(HttpProbe(url=f"{url}/health") for url in urls),
-            deadline_seconds=self.ready_seconds,
+            deadline_seconds=READY_SECONDS,
             interval_seconds=1.0,
             timeout_seconds=5.0,
         )
-
-
-def restart_policy(*, first_seconds: float, longest_seconds: float) -> RestartPolicy:
-    """Returns a policy with this backoff, and with the messages and exit codes of vLLM's permanent failures."""
-    return RestartPolicy(
-        first_seconds=first_seconds,
-        longest_seconds=longest_seconds,
-        fatal_patterns=FATAL_PATTERNS,
-        fatal_exit_codes=FATAL_EXIT_CODES,
-    )
 
 
 def parse_clean_line(text: str) -> EngineObservation | None:
@@ -231,12 +248,12 @@ def parse_clean_line(text: str) -> EngineObservation | None:
     )
 
 
-def ready_timeout_env(context: EngineContext, default_seconds: float) -> dict[str, str]:
+def ready_timeout_env(context: EngineContext) -> dict[str, str]:
     """Returns the variable that lets vLLM wait for its start as long as kvtierd does at most.
 
     By itself, vLLM gives up after 600 s.
     """
-    readiness = Readiness(deadline_seconds=context.ready_within_seconds or default_seconds)
+    readiness = Readiness(deadline_seconds=context.ready_within_seconds or READY_SECONDS)
     return {"VLLM_ENGINE_READY_TIMEOUT_S": str(math.ceil(readiness.longest_seconds))}
 
 
@@ -251,29 +268,22 @@ def quiet_access_log_argv(context: EngineContext) -> tuple[str, ...]:
     return (f"--{_QUIET_OPTION}", "/health,/metrics")
 
 
-def plan_graceful_stop(
-    context: EngineContext, remarks: Remarks, *, default_seconds: int
-) -> tuple[tuple[str, ...], StopPolicy]:
+def plan_graceful_stop(context: EngineContext, remarks: Remarks) -> tuple[tuple[str, ...], StopPolicy]:
     """Returns the option that lets running requests finish after SIGTERM, and the stop policy that goes with it.
 
     The option is left out if the operator has written it, or the engine is not known to have it.
 
     The signal is for the API server alone: it passes it on to the EngineCore, and kills that after --shutdown-timeout.
     The API server itself may then wait for ever for the requests that were cut off, so SIGKILL follows soon.
-
-    Args:
-        context: the engine.
-        remarks: where a refusal goes.
-        default_seconds: from SIGTERM to SIGKILL, unless the operator has set shutdown-timeout.
     """
     args_by_name = with_canonical_names(context.args)
     if _SHUTDOWN_OPTION in args_by_name:
         seconds = read_count(args_by_name, _SHUTDOWN_OPTION, remarks, minimum=0)
         return (), StopPolicy(timeout_seconds=seconds + _EXIT_SECONDS)
-    policy = StopPolicy(timeout_seconds=default_seconds)
+    policy = StopPolicy(timeout_seconds=_STOP_SECONDS)
     if not _has_option(context, _SHUTDOWN_OPTION):
         return (), policy
-    return (f"--{_SHUTDOWN_OPTION}", str(default_seconds - _EXIT_SECONDS)), policy
+    return (f"--{_SHUTDOWN_OPTION}", str(_STOP_SECONDS - _EXIT_SECONDS)), policy
 
 
 def _has_option(context: EngineContext, name: str) -> bool:
