@@ -63,7 +63,7 @@ def test_a_model_of_the_hub_may_be_downloaded_and_has_time_for_it() -> None:
 def test_what_the_operator_writes_wins() -> None:
     made = DRIVER.launch(
         cpu_context(
-            devices=(3,), env={"VLLM_CPU_KVCACHE_SPACE": "4"}, args={"enable_prompt_tokens_details": False}
+            devices=(3,), env={"VLLM_CPU_KVCACHE_SPACE": "4"}, args={"enable-prompt-tokens-details": False}
         )
     )
     assert (made.env["VLLM_CPU_KVCACHE_SPACE"], made.env["ASCEND_RT_VISIBLE_DEVICES"]) == ("4", "3")
