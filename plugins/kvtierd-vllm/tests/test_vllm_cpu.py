@@ -76,6 +76,7 @@ def test_vllm_alone_is_refused_the_pool_with_the_step_that_mends_it() -> None:
     (refusal,) = made.refusals
     assert refusal.code == "engine.no-connector"
     assert "setup_ascend.py" in refusal.hint
+    assert "--kv-transfer-config" not in made.argv
 
 
 @pytest.mark.parametrize(

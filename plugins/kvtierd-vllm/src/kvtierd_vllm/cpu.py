@@ -39,16 +39,11 @@ class VllmCpuDriver(VllmServer):
 
     def launch(self, context: EngineContext) -> EngineLaunch:
         """Returns the launch of ``vllm-ascend``, with a refusal if it needs a connector that is not installed."""
-        launch = VllmAscendDriver().launch(_with_cpu_defaults(context))
-        remarks = Remarks(refusals=list(launch.refusals))
+        context = _with_cpu_defaults(context)
+        launch = VllmAscendDriver().launch(context)
         if launch.clients and _has_only_vllm(context):
-            remarks.refuse(
-                "engine.no-connector",
-                f"the pool needs vllm-ascend's connector, and {context.python} has only vLLM",
-                "install the environment anew with plugins/kvtierd-vllm/engine-env/setup_ascend.py of a checkout, and"
-                f' use its bin/python; or write args.{L3_KEY} = "off"',
-            )
-        return launch.model_copy(update={"refusals": tuple(remarks.refusals)})
+            return _refuse_pool(context)
+        return launch
 
 
 def _with_cpu_defaults(context: EngineContext) -> EngineContext:
@@ -74,3 +69,17 @@ def _has_only_vllm(context: EngineContext) -> bool:
     install = context.inventory.install_in(context.python)
     packages = install.packages if install else {}
     return "vllm" in packages and "vllm-ascend" not in packages
+
+
+def _refuse_pool(context: EngineContext) -> EngineLaunch:
+    """Returns a launch with the refusal. It lacks the pool, or the plan would also warn of each connector option."""
+    without_pool = context.model_copy(update={"args": context.args | {L3_KEY: "off"}})
+    launch = VllmAscendDriver().launch(without_pool)
+    remarks = Remarks(refusals=list(launch.refusals))
+    remarks.refuse(
+        "engine.no-connector",
+        f"{context.python} has vLLM without vllm-ascend, whose connector the pool needs; install the environment anew",
+        "run plugins/kvtierd-vllm/engine-env/setup_ascend.py of a checkout, and use the bin/python that it makes;"
+        f' or write args.{L3_KEY} = "off"',
+    )
+    return launch.model_copy(update={"refusals": tuple(remarks.refusals)})
