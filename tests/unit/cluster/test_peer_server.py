@@ -491,7 +491,7 @@ async def test_a_message_that_is_too_large_is_refused_counted_and_logged_once(se
 async def test_messages_that_no_kvtierd_would_send_are_counted_and_logged_once(secure):
     caller = secure.caller("b")
     with capture_logs() as logs:
-        for request in (hello(version="x" * 5000), hello(role="\x1b[31m"), hello(epoch=2**60)):
+        for request in (hello(uptime_seconds=-1), hello(clean_epoch=2**60), hello(epoch=2**60)):
             status = await status_of(caller.stub.Hello(request, timeout=PATIENCE_SECONDS))
             assert status == grpc.StatusCode.INVALID_ARGUMENT
     assert secure.refused == {("b", "malformed"): 3}
