@@ -193,9 +193,9 @@ bench-engines: setup  ## vllm-ascend and SGLang under kvtierd beside the same st
 	@$(SET_UP_SGLANG)
 	$(BIN)/python -m bench.connectors $(BENCH_ARGS)
 
-bench-guard: setup  ## vllm-ascend with the pool guard beside one without, and a sliding window with slow saves (a quarter of an hour)
+bench-guard: setup  ## vllm-ascend with the pool guard beside one without, and a sliding window with slow saves (half an hour)
 	@$(SET_UP_ASCEND)
-	$(BIN)/python -m bench.connectors --connector guard window window-small-l1 --seconds 100 --throughput-seconds 600 $(BENCH_ARGS)
+	$(BIN)/python -m bench.connectors --connector guard window window-small-l1 --seconds 420 --throughput-seconds 600 $(BENCH_ARGS)
 
 bench-ranks: setup  ## what routing to data-parallel ranks gains on vllm-ascend and SGLang, on the CPU (ten minutes)
 	@$(SET_UP_ASCEND)
