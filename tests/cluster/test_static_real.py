@@ -13,8 +13,9 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 def test_two_hosts_and_an_operator() -> None:
     with Cluster(2, STATIC, {"cluster": {"relay_processes": 1}}) as lab:
         assert lab.wait_well(120) == "a"
-        first_line = lab["b"].kvtierctl("logs", "ref").stdout.splitlines()[0]
-        assert lab["a"].kvtierctl("logs", "ref", "--node", "b").stdout.startswith(first_line)
+        # Not the first one, which a new line would push out.
+        last_line = lab["b"].kvtierctl("logs", "ref").stdout.splitlines()[-1]
+        assert last_line in lab["a"].kvtierctl("logs", "ref", "--node", "b").stdout.splitlines()
         assert "standby" in lab["b"].kvtierctl("restart", "meta", "--wait").stdout
         assert not lab["b"].status().pending_restarts
         assert lab["b"].kvtierctl("promote").returncode != 0, "not without --force"
