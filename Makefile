@@ -122,7 +122,7 @@ test-cluster: setup  ## whole clusters of real daemons and what each fault costs
 test-faults: setup  ## the schedules that the fault search has found, and their controls (root, 8 GB of memory)
 	$(BIN)/pytest -rs tests/faults $(PYTEST_ARGS)
 
-test-gateway: setup-ansible  ## the real SMG under replacements and faults; failed requests as a table, and the recipes of the manual (half an hour or more)
+test-gateway: setup-ansible  ## the gateway under replacements and faults; failed requests as a table, and the recipes of the manual (half an hour or more)
 	$(BIN)/pytest -rs tests/gateway $(PYTEST_ARGS)
 
 test-engines: setup  ## vLLM and SGLang with upstream's connectors on the CPU, and their faults (ROUNDS=5); installs them into a cache (an hour, GBs)
@@ -262,7 +262,7 @@ engine-versions: setup  ## versions of the engines, which have no profile, and w
 lock: setup  ## pin the latest release of each library in requirements.lock, and renew the pin of uv in packaging/uv.txt
 	echo uv | $(LOCK) - -o packaging/uv.txt
 	$(LOCK) --no-emit-package kvtierd --no-emit-package kvtierd-refengine \
-	  --extra memcache --extra workload --extra stacks --extra gateway --group dev pyproject.toml $(PLUGINS:%=%/pyproject.toml) requirements.build.in -o requirements.lock
+	  --extra memcache --extra workload --extra stacks --group dev pyproject.toml $(PLUGINS:%=%/pyproject.toml) requirements.build.in -o requirements.lock
 
 lock-python: setup  ## renew packaging/python.lock, the packages' own Python (needs micromamba)
 	PYTHONPATH=packaging $(BIN)/python -m kvpack.own_python
