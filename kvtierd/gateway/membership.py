@@ -179,7 +179,11 @@ class GatewayMembership:
             )
             for view in views
         }
-        return {unit: self._add_api_key(entry) for unit, entry in entries.items()}
+        return {unit: self._add_api_key(self._add_pool(entry)) for unit, entry in entries.items()}
+
+    def _add_pool(self, entry: EngineEntry) -> EngineEntry:
+        running = self._node.supervisor.running_spec(placeholder_spec(entry.unit))
+        return dataclasses.replace(entry, lacks_pool=not running.uses_pool)
 
     def _add_api_key(self, entry: EngineEntry) -> EngineEntry:
         """Reads a listed engine's key once for each instance, since the file may already hold that of the next."""

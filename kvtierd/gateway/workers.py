@@ -34,6 +34,7 @@ class EngineEntry:
         reason: Why it is not "in".
         served_name, role: Those of its worker, also while it has none; "" if it is to have none.
         is_headless: It is a part of an engine whose HTTP API is on another node.
+        lacks_pool: It neither saves to the pool nor loads from there.
         api_key: The one that this instance requires; "" for none, ``None`` if that is not known.
     """
 
@@ -45,6 +46,7 @@ class EngineEntry:
     served_name: str = ""
     role: str = ""
     is_headless: bool = False
+    lacks_pool: bool = False
     api_key: str | None = dataclasses.field(default=None, repr=False)
 
     @property

@@ -991,7 +991,7 @@ class ReportWorkersRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., engines: _Optional[_Iterable[_Union[ReportedEngine, _Mapping]]] = ..., retired_names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ReportedEngine(_message.Message):
-    __slots__ = ("unit", "instance", "listing", "reason", "id", "url", "model", "role", "bootstrap_port", "local_only", "served_name", "handover", "rank_ports", "is_headless", "api_key")
+    __slots__ = ("unit", "instance", "listing", "reason", "id", "url", "model", "role", "bootstrap_port", "local_only", "served_name", "handover", "rank_ports", "is_headless", "api_key", "lacks_pool")
     UNIT_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     LISTING_FIELD_NUMBER: _ClassVar[int]
@@ -1007,6 +1007,7 @@ class ReportedEngine(_message.Message):
     RANK_PORTS_FIELD_NUMBER: _ClassVar[int]
     IS_HEADLESS_FIELD_NUMBER: _ClassVar[int]
     API_KEY_FIELD_NUMBER: _ClassVar[int]
+    LACKS_POOL_FIELD_NUMBER: _ClassVar[int]
     unit: str
     instance: str
     listing: str
@@ -1022,7 +1023,8 @@ class ReportedEngine(_message.Message):
     rank_ports: _containers.RepeatedScalarFieldContainer[int]
     is_headless: bool
     api_key: str
-    def __init__(self, unit: _Optional[str] = ..., instance: _Optional[str] = ..., listing: _Optional[str] = ..., reason: _Optional[str] = ..., id: _Optional[str] = ..., url: _Optional[str] = ..., model: _Optional[str] = ..., role: _Optional[str] = ..., bootstrap_port: _Optional[int] = ..., local_only: _Optional[bool] = ..., served_name: _Optional[str] = ..., handover: _Optional[str] = ..., rank_ports: _Optional[_Iterable[int]] = ..., is_headless: _Optional[bool] = ..., api_key: _Optional[str] = ...) -> None: ...
+    lacks_pool: bool
+    def __init__(self, unit: _Optional[str] = ..., instance: _Optional[str] = ..., listing: _Optional[str] = ..., reason: _Optional[str] = ..., id: _Optional[str] = ..., url: _Optional[str] = ..., model: _Optional[str] = ..., role: _Optional[str] = ..., bootstrap_port: _Optional[int] = ..., local_only: _Optional[bool] = ..., served_name: _Optional[str] = ..., handover: _Optional[str] = ..., rank_ports: _Optional[_Iterable[int]] = ..., is_headless: _Optional[bool] = ..., api_key: _Optional[str] = ..., lacks_pool: _Optional[bool] = ...) -> None: ...
 
 class ReportWorkersReply(_message.Message):
     __slots__ = ("routed", "excluded", "running", "problem", "counts", "traffic")

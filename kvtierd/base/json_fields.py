@@ -1,0 +1,123 @@
+"""Reads and replaces the top-level fields of a JSON object, without building objects for their values. Pure.
+
+A parsed body takes up to a hundred times its size, and seconds of time. Here a value stays the text that it is.
+"""
+
+from __future__ import annotations
+
+import codecs
+import itertools
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+Text = bytes | memoryview
+"""A piece of JSON in UTF-8."""
+
+MAX_MEMBERS: Final = 10_000
+MAX_SMALL_BYTES: Final = 65_536
+_NULL: Final = msgspec.Raw(b"null")
+_BEFORE_VALUE: Final = re.compile(rb'\s*+[{,]\s*+(?P<name>"(?:[^"\\]++|\\.)*+")\s*+:\s*+')
+# What Python's parser takes and msgspec refuses, and for each a text of the same length that it takes.
+_EXTENSIONS: Final = (
+    (b"NaN", b"0  "),
+    (b"Infinity", b"0       "),
+    (rb"\ud", rb"\u1"),
+    (rb"\uD", rb"\u1"),
+)
+
+
+class Member(NamedTuple):
+    """One field of an object: its name, and the offsets of its text."""
+
+    name: str
+    start: int
+    value_start: int
+    end: int
+
+
+class FieldReader:
+    """Finds the fields of these names. Of two with one name the last counts, as for the engines."""
+
+    def __init__(self, names: Iterable[str]) -> None:
+        self._names = tuple(dict.fromkeys(names))
+        fields = [(name, msgspec.Raw, _NULL) for name in self._names]
+        self._decode = msgspec.json.Decoder(msgspec.defstruct("Fields", fields, gc=False)).decode
+
+    def read(self, text: Text) -> dict[str, memoryview]:
+        """Returns the texts of those that are there and not null. Raises ``ValueError`` unless it is a JSON object."""
+        try:
+            values = msgspec.structs.astuple(self._decode(text))
+        except (msgspec.DecodeError, RecursionError):
+            return self._read_with_extensions(text)
+        pairs = zip(self._names, values, strict=True)
+        return {name: memoryview(value) for name, value in pairs if value != _NULL}
+
+    def _read_with_extensions(self, text: Text) -> dict[str, memoryview]:
+        view = memoryview(text)
+        values = {member.name: view[member.value_start : member.end] for member in list_members(text)}
+        return {name: value for name, value in values.items() if name in self._names and value != b"null"}
+
+
+def to_utf8(body: bytes) -> bytes:
+    """Returns JSON in any of its encodings as UTF-8 without a BOM. Raises ``ValueError``."""
+    encoding = json.detect_encoding(body)
+    if encoding.startswith("utf-8"):
+        return body.removeprefix(codecs.BOM_UTF8)
+    return body.decode(encoding, "surrogatepass").encode("utf-8", "surrogatepass")
+
+
+def parse_small(value: Text | None) -> Any:
+    """Returns the parsed value of an option; ``None`` if it is missing, or too large or malformed to be one."""
+    if value is None or len(value) > MAX_SMALL_BYTES:
+        return None
+    try:
+        return json.loads(bytes(value))
+    except (ValueError, RecursionError):
+        return None
+
+
+class _Key:
+    """It equals no other, so that a dictionary keeps fields that have the same name."""
+
+
+def list_members(text: Text) -> list[Member]:
+    """Returns all fields in their order. Raises ``ValueError`` unless it is a JSON object with at most ``MAX_MEMBERS``."""
+    keys = itertools.count(1)
+
+    def make_key(_: type, __: object) -> _Key:
+        if next(keys) > MAX_MEMBERS:
+            raise ValueError(f"it has more than {MAX_MEMBERS:,} fields")
+        return _Key()
+
+    strict_text = bytes(text)
+    for extension, replacement in _EXTENSIONS:
+        strict_text = strict_text.replace(extension, replacement)
+    try:
+        values = msgspec.json.decode(strict_text, type=dict[_Key, msgspec.Raw], dec_hook=make_key)
+    except RecursionError:
+        raise ValueError("it is nested too deeply") from None
+    members = []
+    end = 0
+    for value in values.values():
+        before = _BEFORE_VALUE.match(text, end)
+        assert before is not None
+        end = before.end() + len(value)
+        members.append(Member(json.loads(before["name"]), before.start("name"), before.end(), end))
+    return members
+
+
+def replace_fields(text: Text, members: Sequence[Member], changes: Mapping[str, Text | None]) -> list[Text]:
+    """Returns the object in pieces, with these fields at its end. ``None`` removes one. All others keep their bytes."""
+    view = memoryview(text)
+    pieces: list[Text] = []
+    for member in members:
+        if member.name not in changes:
+            pieces += (b",", view[member.start : member.end])
+    for name, value in changes.items():
+        if value is not None:
+            pieces += (b",", b'"%b":' % name.encode(), value)
+    return [b"{", *pieces[1:], b"}"]
