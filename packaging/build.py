@@ -30,7 +30,8 @@ DESCRIPTION = """\
 kvtierd makes tiered KV caches real on Ascend hosts without Kubernetes: HBM
 in the inference engine and a shared DRAM pool over MemCache, for vLLM,
 SGLang and other engines. It plans, reserves hugepages, writes MemCache's
-settings, runs MetaService, pool and engines, and shows what they do."""
+settings, runs MetaService, pool, engines and a gateway in front of them,
+and shows what they do."""
 MINIMAL = """
 This minimal build lacks NumPy, Matplotlib and the other libraries of
 kvtierctl's workload tools."""
@@ -42,8 +43,8 @@ REFENGINE = """\
 A small engine that needs no NPU: for kvtierctl demo, for tests and as an
 example. Not for serving."""
 GATEWAY = """\
-SMG, which kvtierd runs when its settings have a [gateway] table: one
-address for the clients of all engines of a model."""
+The gateway is part of the package kvtierd. This transitional package is
+empty, and can be removed."""
 PLUGINS = {
     "vllm": ("Runs vLLM and vLLM Ascend under kvtierd", VLLM),
     "sglang": ("Runs SGLang under kvtierd", SGLANG),
@@ -185,26 +186,24 @@ def build(
         root = work / arch / plugin.name
         stage.stage_distributions(root, [*libraries, *own], arch)
         write(plugin, forms, release, [root], work, out)
-    build_gateway(arch, forms, release, work, out, cache, base)
+    write_transitional_gateway(arch, forms, release, work, out)
 
 
-def build_gateway(
-    arch: str, forms: list[str], release: Release, work: Path, out: Path, cache: Path, base: frozenset[str]
-) -> None:
-    """SMG and its dependencies, except those in ``base``, the full package.
+def write_transitional_gateway(arch: str, forms: list[str], release: Release, work: Path, out: Path) -> None:
+    """Writes the empty package that takes the place of 0.7.0's kvtierd-gateway.
 
-    It works with the minimal package too, which lacks PyYAML: only ``smg serve`` imports that.
+    That one stops the gateway when it is removed, but not when it is upgraded. So kvtierd must not conflict with it,
+    break it or obsolete it. The file names keep the architecture, which scripts rely on.
     """
     package = Package(
-        "kvtierd-gateway", arch, "Gateway in front of the engines of kvtierd", GATEWAY,
-        depends_on_base=True, postremove="gateway-postremove",
-    )  # fmt: skip
-    names = closure.dependency_closure(["smg"]) - base
-    libraries = wheels.download(closure.read_lock_entries(SOURCE / "requirements.lock", names), arch, cache)
-    root = work / arch / package.name
-    stage.stage_distributions(root, libraries, arch)
-    contents.stage_components(root, SOURCE, package.name)
-    write(package, forms, release, [root], work, out)
+        "kvtierd-gateway",
+        arch,
+        "Transitional package for the gateway of kvtierd",
+        GATEWAY,
+        depends_on_base=True,
+        section="oldlibs",
+    )
+    write(package, forms, release, [], work, out)
 
 
 def write(

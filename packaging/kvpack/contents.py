@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import datetime
-import json
 import re
 from pathlib import Path
 
 from kvpack import completion, conffile, man, manual
-from kvpack.licences import MissingLicenceError
-from kvpack.stage import HOME, SITE, write_gzip, write_text
+from kvpack.stage import write_gzip, write_text
 
 SYSTEMD_FILES = {
     "kvtierd.service": "usr/lib/systemd/system/kvtierd.service",
@@ -77,36 +75,7 @@ def stage_format(
         write_text(root / "usr/share/lintian/overrides" / package, overrides.read_text(encoding="utf-8"))
 
 
-def stage_components(root: Path, source: Path, package: str) -> None:
-    """Writes components.txt from the staged wheels' CycloneDX SBOMs, and stages the text of each licence.
-
-    Raises:
-        MissingLicenceError: packaging/licences lacks a text.
-    """
-    lines, names = set(), set()
-    for sbom in (root / SITE).glob("*.dist-info/sboms/*.cyclonedx.json"):
-        for component in json.loads(sbom.read_bytes())["components"]:
-            licences = ", ".join(each["expression"] for each in component["licenses"])
-            authors = f"; by {component['author']}" if component.get("author") else ""
-            lines.add(f"{component['name']} {component['version']}: {licences}{authors}\n")
-            # An exception only adds permissions.
-            names |= set(re.findall(r"[\w.-]+", re.sub(r" WITH [\w.-]+", "", licences))) - {"AND", "OR"}
-    text = f"{BUNDLED_LICENCE_NOTES[package]}\n\n{''.join(sorted(lines))}"
-    write_text(root / "usr/share/doc" / package / "components.txt", text)
-    for name in ("README", *(f"{name}.txt" for name in names)):
-        file = source / "packaging/licences" / name
-        if not file.exists():
-            raise MissingLicenceError(
-                f"A crate in {package} is under {file.stem}, and may not be passed on without that text."
-                f" Copy the text from the SPDX License List to {file}, and build again."
-            )
-        write_text(root / HOME / "licenses-of-smg" / name, file.read_text(encoding="utf-8"))
-
-
 BUNDLED_LICENCE_NOTES = {
-    "kvtierd-gateway": "SMG (Apache-2.0, source: https://github.com/smg-project/smg) and setproctitle (BSD-3-Clause):"
-    " each with its licence in *.dist-info beside it. The Rust crates linked into SMG have their own licences,"
-    " some of them copyleft, listed in components.txt; their texts are in /usr/lib/kvtierd/licenses-of-smg.",
     "kvtierd": "Libraries from the Python package index: each with its own licence, in *.dist-info beside it."
     " MemCache and MemFabric (memcache_hybrid, memfabric_hybrid) are under the Mulan Permissive Software License v2."
     " The file NOTICE beside their licences lists the libraries inside them, of which libzmq is under MPL-2.0."

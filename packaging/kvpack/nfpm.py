@@ -68,7 +68,7 @@ class Package:
     with_scripts: bool = False
     depends_on_base: bool = False
     conflicts: tuple[str, ...] = ()
-    postremove: str = ""  # of a package without kvtierd's scripts, for both formats
+    section: str = "admin"  # Debian's
 
     def description_text(self) -> str:
         return f"{self.summary}\n{self.description}"
@@ -169,7 +169,7 @@ def prepare_config(
         "description": package.description_text(),
         "vendor": "kvtierd",
         "license": "Apache-2.0",
-        "section": "admin",
+        "section": package.section,
         "priority": "optional",
         "depends": depends,
         "conflicts": package.conflicts,
@@ -205,11 +205,8 @@ def prepare_config(
             posttrans = {"posttrans": str(_write_maintainer_script(scripts, RPM_POSTTRANS, form, work))}
             config["rpm"] = {**config["rpm"], "scripts": posttrans}  # type: ignore[dict-item]
     else:
-        names = {"preinstall": ADDON_PREINSTALL, "postremove": package.postremove}
         config["scripts"] = {
-            event: str(_write_maintainer_script(scripts, name, form, work))
-            for event, name in names.items()
-            if name
+            "preinstall": str(_write_maintainer_script(scripts, ADDON_PREINSTALL, form, work))
         }
     return config
 

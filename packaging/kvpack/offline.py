@@ -19,7 +19,7 @@ NEEDED_BY = {
     "kvtierd-plugin-vllm": "a host that runs vLLM",
     "kvtierd-plugin-sglang": "a host that runs SGLang",
     "kvtierd-plugin-refengine": "a host that runs `kvtierctl demo`",
-    "kvtierd-gateway": "a host that runs the gateway",
+    "kvtierd-gateway": "only a host that has an earlier `kvtierd-gateway`, to upgrade that; it is empty",
 }
 
 

@@ -146,25 +146,38 @@ def test_the_architectures_have_machine_code_of_their_own(dist: Path, tmp_path: 
     assert modules[0] == modules[1]
 
 
-@pytest.mark.parametrize(
-    ("arch", "rpm_arch", "machine"), [("amd64", "x86_64", 62), ("arm64", "aarch64", 183)]
-)
-def test_the_gateway_package_has_smg_and_its_licences(
-    dist: Path, tmp_path: Path, arch: str, rpm_arch: str, machine: int
+@pytest.mark.parametrize("arch", ["amd64", "arm64"])
+@pytest.mark.parametrize("directory", [".", "minimal"])
+def test_the_main_package_has_the_gateway(dist: Path, directory: str, arch: str) -> None:
+    files = deb_files(deb(dist / directory, arch=arch))
+    for name in ("kvtierd/gateway/run_smg.py", "httptools", "msgspec", "uvloop", "xxhash"):
+        assert f"{SITE}/{name}" in files
+    assert f"{SITE}/smg" not in files
+
+
+@pytest.mark.parametrize(("arch", "rpm_arch"), [("amd64", "x86_64"), ("arm64", "aarch64")])
+def test_the_gateway_package_is_empty_and_runs_nothing_at_its_removal(
+    dist: Path, tmp_path: Path, arch: str, rpm_arch: str
 ) -> None:
-    subprocess.run(
-        ["dpkg-deb", "--extract", str(deb(dist, "kvtierd-gateway", arch)), str(tmp_path)], check=True
-    )
-    site = tmp_path / SITE.lstrip("/")
-    assert {path.read_bytes()[18] for path in site.rglob("*.so")} == {machine}
-    # Only these: a library that another package has too would be a file conflict.
-    assert {path.name.split("-")[0] for path in site.iterdir()} == {"smg", "setproctitle"}
-    assert len(list(site.glob("*.dist-info/licenses/LICENSE"))) == 2
-    assert "\ntokio 1." in (tmp_path / "usr/share/doc/kvtierd-gateway/components.txt").read_text()
-    assert "Mozilla Public License" in (tmp_path / "usr/lib/kvtierd/licenses-of-smg/MPL-2.0.txt").read_text()
+    package = deb(dist, "kvtierd-gateway", arch)
+    assert [path for path in deb_files(package) if path.startswith("/usr/lib")] == []
+    subprocess.run(["dpkg-deb", "--control", package, tmp_path], check=True)
+    assert not {"prerm", "postrm"} & set(os.listdir(tmp_path))
     needs("rpm", "rpm")
-    listed = subprocess.check_output(["rpm", "-qlp", str(rpm(dist, "kvtierd-gateway", rpm_arch))], text=True)
-    assert {f"/{path.relative_to(tmp_path)}" for path in site.rglob("*")} <= set(listed.splitlines())
+    query = ["rpm", "-qp", rpm(dist, "kvtierd-gateway", rpm_arch)]
+    assert "/usr/lib" not in subprocess.check_output([*query, "--list"], text=True)
+    scripts = subprocess.check_output([*query, "--queryformat", "%{PREUN} %{POSTUN}"], text=True)
+    assert scripts == "(none) (none)"
+
+
+@pytest.mark.parametrize("directory", [".", "minimal"])
+def test_the_main_package_pushes_no_gateway_package_out(dist: Path, directory: str) -> None:
+    """Removing that of 0.7.0 stops the gateway."""
+    fields = subprocess.check_output(["dpkg-deb", "--field", deb(dist / directory)], text=True)
+    assert "kvtierd-gateway" not in fields
+    needs("rpm", "rpm")
+    query = ["rpm", "-qp", "--conflicts", "--obsoletes", "--provides", rpm(dist / directory)]
+    assert "kvtierd-gateway" not in subprocess.check_output(query, text=True)
 
 
 def test_both_formats_install_the_same(dist: Path) -> None:

@@ -210,8 +210,8 @@ def test_the_minimal_package_runs_a_pool_and_says_how_to_get_the_rest(
     plugins = debian.run("kvtierctl", "plugins").stdout
     assert re.search(r"vllm-ascend .* ok", plugins)
     assert re.search(r"sglang .* ok", plugins)
-    debian.install(deb(dist, "kvtierd-gateway"))
-    debian.run("/usr/lib/kvtierd/bin/python", "-c", "import smg.router, smg.router_args")
+    debian.install(deb(dist, "kvtierd-gateway"))  # as 0.7.0's manual says
+    debian.run("/usr/lib/kvtierd/bin/python", "-c", "import aiohttp, httptools, msgspec, uvloop, xxhash")
     ensure_driver(debian.path("/root/.cache/kvtierd/emulator"))
     debian.path("/etc/kvtierd/kvtierd.toml").write_text(
         '[node]\nseries = "emulated"\n[pool]\ndram = "128MiB"\nhost_reserve = "1GiB"\n'

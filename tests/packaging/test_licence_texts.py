@@ -23,6 +23,7 @@ def test_every_distribution_in_every_package_has_a_licence_text(dist: Path, form
         files = subprocess.check_output([*LIST_FILES[form], package], text=True)
         distributions = set(re.findall(r"([^/\s]+)\.dist-info/METADATA", files))
         licensed = set(re.findall(r"([^/\s]+)\.dist-info/\S*(?:LICEN[CS]E|COPYING)", files))
-        assert distributions, package.name
+        is_transitional = package.name.startswith("kvtierd-gateway")
+        assert distributions or is_transitional, package.name
         assert distributions - licensed == set(), package.name
         assert ("/liburing.so" in files) == ("/LICENSE.liburing" in files), package.name

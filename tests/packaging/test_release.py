@@ -18,7 +18,7 @@ from tests.packaging.systems import assert_hits, needs_own_python, system
 from tests.support.debian import Debian, build_packages, commands
 
 EVERYTHING = (
-    "kvtierd[memcache,workload,gateway,stacks]",
+    "kvtierd[memcache,workload,gateway,stacks]",  # gateway is in 0.7.0's manual; pip only warns of it
     "kvtierd-refengine",
     "kvtierd-vllm",
     "kvtierd-sglang",

@@ -26,9 +26,10 @@ def assert_the_demo_hits(debian: Debian) -> None:
 @pytest.mark.parametrize("release", RELEASES)
 def test_the_deb(release: int, dist: Path, tmp_path: Path) -> None:
     debian = system(release, tmp_path)
-    debian.install(deb(dist), deb(dist, "kvtierd-plugin-refengine"), deb(dist, "kvtierd-gateway"))
+    debian.install(deb(dist), deb(dist, "kvtierd-plugin-refengine"))
     assert_the_demo_hits(debian)
-    debian.run(PYTHON, "-Ic", "import bz2, ctypes, lzma, pyexpat, sqlite3, ssl, uuid, zlib, smg.router")
+    debian.run(PYTHON, "-Ic", "import bz2, ctypes, lzma, pyexpat, sqlite3, ssl, uuid, zlib")
+    debian.run(PYTHON, "-Ic", "import aiohttp, httptools, msgspec, uvloop, xxhash")
 
     authority = trustme.CA()
     authority.cert_pem.write_to_path(str(debian.path("/usr/local/share/ca-certificates/own.crt")))
@@ -37,7 +38,7 @@ def test_the_deb(release: int, dist: Path, tmp_path: Path) -> None:
     debian.run("update-ca-certificates")
     assert "trustme" in debian.run(PYTHON, "-Ic", trusted).stdout
 
-    debian.run("dpkg", "--purge", "kvtierd-gateway", "kvtierd-plugin-refengine", "kvtierd")
+    debian.run("dpkg", "--purge", "kvtierd-plugin-refengine", "kvtierd")
     assert not debian.path("/usr/lib/kvtierd").exists()
 
 
@@ -56,7 +57,7 @@ def test_the_rpm(dist: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize("arch", ["amd64", "arm64"])
 def test_they_need_only_what_they_declare(arch: str, dist: Path, tmp_path: Path) -> None:
     needs("readelf", "binutils")
-    for name in ("kvtierd", "kvtierd-plugin-refengine", "kvtierd-gateway"):
+    for name in ("kvtierd", "kvtierd-plugin-refengine"):
         subprocess.run(["dpkg-deb", "--extract", deb(dist, name, arch), tmp_path], check=True)
     files = [path for path in tmp_path.rglob("*") if ".so" in path.name or path.name == "python3.11"]
     files = [path for path in files if path.is_file() and path.read_bytes()[:4] == b"\x7fELF"]

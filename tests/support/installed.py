@@ -117,6 +117,9 @@ class Host:
             *APT_GET, "install", "--allow-downgrades", "--reinstall", *options, *packages, check=check
         )
 
+    def remove(self, package: str) -> None:
+        self.run(*APT_GET, "remove", package)
+
     @contextlib.contextmanager
     def load(self, port: int) -> Iterator[list[str]]:
         """Sends requests from the first answer until the block ends. The list then has "ok" or the error of each."""

@@ -1,4 +1,4 @@
-"""The package kvtierd-gateway under a real systemd: upgraded under load, then removed."""
+"""A gateway under a real systemd: upgraded from 0.7.0's packages under load, by apt and by dnf, then removed."""
 
 from __future__ import annotations
 
@@ -10,21 +10,40 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.guest import INSTALLING, CannotBootError, booted
-from tests.support.installed import APT_GET, PACKAGES, SETTINGS, Host, debs
-from tests.support.packages import NEXT_VERSION
+from kvtierd import __version__
+from tests.support.guest import INSTALLING, CannotBootError, Guest, booted
+from tests.support.installed import PACKAGES, SETTINGS, Host, debs
+from tests.support.installed_rpm import NAMES, RpmHost, rpms
+from tests.support.packages import released
 
-pytestmark = [pytest.mark.release, pytest.mark.root, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.timeout(1800)]
 UNIT, PORT = "kvtier-gateway-main", 8100
+USER = "kvtier-gateway"
+WITH_SMG = "0.7.0"
+SMG_FILES = r".*/(smg|smg-[^/]*|smg_main[^/]*|setproctitle[^/]*|licenses-of-smg|components\.txt)"
+DRAIN_SECONDS = 150
 
 
-@pytest.fixture(scope="module")
-def host(dists: tuple[Path, Path]) -> Iterator[Host]:
+def install_released(guest: Guest, form: str, dists: tuple[Path, Path]) -> Host:
+    if form == "deb":
+        host = Host(guest, dists, find=lambda directory: debs(directory, (*PACKAGES, "kvtierd-gateway_")))
+        host.install("this")
+        return host
+    host = RpmHost(guest, dists, find=lambda directory: rpms(directory, (*NAMES, "kvtierd-gateway-")))
+    host.prepare()
+    host.type(["dnf install dist/*.rpm"])
+    return host
+
+
+@pytest.fixture(scope="module", params=["deb", pytest.param("rpm", marks=pytest.mark.release)])
+def host(request: pytest.FixtureRequest, dist: Path) -> Iterator[Host]:
+    """Runs the released version, which is ``this`` here; ``next`` is the checkout's. The tests build on each other."""
+    form = request.param
+    dists = (released(WITH_SMG, form), dist)
     try:
-        with booted("gateway", extra=INSTALLING) as guest:
-            made = Host(guest, dists, find=lambda directory: debs(directory, (*PACKAGES, "kvtierd-gateway_")))
-            made.install("this")
-            made.allow_emulation()
+        with booted(f"gateway-{form}", extra=INSTALLING) as guest:
+            made = install_released(guest, form, dists)
+            made.allow_emulation(WITH_SMG)
             made.stand_in_for_hugepages()
             (guest.shared / "kvtierd.toml").write_text(f"{SETTINGS}[gateway]\nport = {PORT}\n")
             made.run("cp", "/mnt/kvtierd.toml", "/etc/kvtierd/kvtierd.toml")
@@ -39,20 +58,46 @@ def running(host: Host, pids: dict[str, int]) -> set[str]:
     return {unit for unit, pid in pids.items() if str(pid) in processes}
 
 
-def test_no_request_through_the_gateway_fails_during_an_upgrade(host: Host) -> None:
+def smg_processes(host: Host) -> list[str]:
+    # The brackets keep the search from finding itself.
+    return host.run("sh", "-c", "grep -las 'smg_main[.]py' /proc/[0-9]*/cmdline", check=False).split()
+
+
+def smg_files(host: Host) -> list[str]:
+    directories = ("/usr/lib/kvtierd", "/usr/share/doc/kvtierd-gateway")
+    return host.run("find", *directories, "-regextype", "posix-extended", "-regex", SMG_FILES).split()
+
+
+def gateway_user(host: Host) -> str:
+    return host.run("stat", "--format=%U", f"/proc/{host.pids()[UNIT]}").strip()
+
+
+def test_no_request_fails_during_the_upgrade_and_the_restart_and_smg_is_gone(host: Host) -> None:
     started = host.pids()
     assert host.run("cat", f"/proc/{started[UNIT]}/cmdline").startswith("/usr/lib/kvtierd/bin/python")
-    assert host.run("stat", "--format=%U", f"/proc/{started[UNIT]}").strip() == "kvtier-gateway"
+    assert gateway_user(host) == USER
+    assert smg_files(host)
     with host.load(PORT) as results:
+        smg = smg_processes(host)
+        assert smg
         old = host.daemon_pid()
         host.install("next")
         host.until_another_daemon(old, 60)
         assert host.pids() == started
-        host.run("kvtierctl", "restart", "gateway-main")  # runs the new package's SMG
-        time.sleep(5)  # requests for the new SMG
+        assert host.status()["version"] == __version__
+        assert smg_files(host) == []
+        time.sleep(5)  # requests for the old relay under the new daemon
+        assert smg_processes(host) == smg
+
+        host.run("kvtierctl", "restart", "gateway-main")
+        deadline = time.monotonic() + DRAIN_SECONDS
+        while left := smg_processes(host):
+            assert time.monotonic() < deadline, left
+            time.sleep(0.5)
+        time.sleep(5)  # requests for the new relay
+        assert host.pids() == started
     print(f"{len(results)} requests")
     assert set(results) == {"ok"}
-    assert host.run("dpkg-query", "-W", "-f", "${Version}", "kvtierd-gateway").startswith(NEXT_VERSION)
     journal = host.run("journalctl", "-q", "-u", "kvtierd", "-u", UNIT)
     assert not [word for word in ("EPERM", "Permission denied", "Traceback") if word in journal], journal
 
@@ -70,22 +115,31 @@ def test_doctor_and_the_exporter_see_it(host: Host) -> None:
         time.sleep(1)
 
 
-def test_removing_its_package_stops_only_the_gateway(host: Host) -> None:
+def test_removing_the_transitional_package_fails_no_request(host: Host) -> None:
     started = host.pids()
-    host.run(*APT_GET, "remove", "kvtierd-gateway")
-    assert running(host, started) == started.keys() - {UNIT}
-    doctor = host.guest.run("kvtierctl", "doctor", "--only", "gateway.installed", "--json", check=False)
-    assert doctor.returncode == 1
-    assert "apt install ./kvtierd-gateway_" in doctor.stdout
-    host.install("next")
+    with host.load(PORT) as results:
+        host.remove("kvtierd-gateway")
+        time.sleep(2)  # requests without the package
+        assert host.pids() == started
+    assert set(results) == {"ok"}
+    assert host.guest.run("test", "-e", "/usr/share/doc/kvtierd-gateway", check=False).returncode != 0
+
+
+def test_it_starts_anew_from_the_main_package_as_the_same_user(host: Host) -> None:
+    started = host.pids()
+    host.run("kvtierctl", "stop", "gateway-main")
     host.run("kvtierctl", "start", "gateway-main")
     assert {unit for unit, pid in host.pids().items() if pid != started[unit]} == {UNIT}
+    assert gateway_user(host) == USER
+    with host.load(PORT) as results:
+        time.sleep(2)
+    assert set(results) == {"ok"}
 
 
 def test_removing_kvtierd_stops_the_gateway_before_the_engine(host: Host) -> None:
     started = host.pids()
     cursor = json.loads(host.run("journalctl", "--output=json", "--lines=1", "_PID=1"))["__CURSOR"]
-    host.run(*APT_GET, "remove", "kvtierd")
+    host.remove("kvtierd")
     assert running(host, started) == set()
     lines = host.run("journalctl", "--output=json", f"--after-cursor={cursor}", "_PID=1").splitlines()
     entries = [e for e in map(json.loads, lines) if e.get("UNIT", "").startswith("kvtier-")]

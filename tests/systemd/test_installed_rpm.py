@@ -5,62 +5,23 @@ The guest is a Debian, whose packages rpm knows nothing of: an empty package sta
 
 from __future__ import annotations
 
-import json
 import os
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from kvpack.nfpm import HOST_PYTHON, LIBRARIES, find_nfpm
 
 from kvtierd import __version__
 from kvtierd.base.releases import TOO_OLD
 from tests.support.debian import commands
 from tests.support.guest import INSTALLING, CannotBootError, Guest, booted
-from tests.support.installed import PAGES, Host, debs
+from tests.support.installed import PAGES, debs
+from tests.support.installed_rpm import NAMES, RpmHost, rpms
 from tests.support.packages import NEXT_VERSION, OTHER_SETTINGS, OTHER_VERSION, released, with_other_settings
 from tests.support.releases import TOO_OLD_RELEASE
 
 pytestmark = [pytest.mark.release, pytest.mark.root, pytest.mark.timeout(900)]
-NAMES = ("kvtierd-[0-9]", "kvtierd-plugin-vllm-", "kvtierd-plugin-refengine-")
 SETTINGS_FILE = "/etc/kvtierd/kvtierd.toml"
-
-
-def rpms(directory: Path) -> list[Path]:
-    """This machine's .rpm files of one version."""
-    suffixes = (".noarch.rpm", f".{os.uname().machine}.rpm")
-    return [p for n in NAMES for p in directory.glob(f"{n}*.rpm") if p.name.endswith(suffixes)]
-
-
-class RpmHost(Host):
-    """The guest with dnf."""
-
-    def prepare(self) -> None:
-        """What a distribution with rpm has by itself."""
-        stand_in = {
-            "name": "stand-in", "arch": "all", "version": "1", "license": "MIT", "maintainer": "Test <test@example.org>",
-            "description": "What this Debian has without rpm's knowledge.",
-            "provides": [*LIBRARIES["rpm"], *HOST_PYTHON["rpm"], "/bin/sh"],
-        }  # fmt: skip
-        config, package = self.guest.shared / "stand-in.json", self.guest.shared / "stand-in.rpm"
-        config.write_text(json.dumps(stand_in))
-        subprocess.run(
-            [find_nfpm(), "package", "--config", str(config), "--packager", "rpm", "--target", str(package)],
-            check=True, capture_output=True,
-        )  # fmt: skip
-        self.run("sh", "-c", "echo assumeyes=True >>/etc/dnf/dnf.conf")
-        self.run("dnf", "install", "/mnt/stand-in.rpm")
-
-    def install(self, version: str) -> None:
-        """Another version than the one that is there."""
-        verb = "downgrade" if version == "this" else "upgrade"
-        said = self.run("dnf", verb, *self._versions[version])
-        assert "scriptlet failed" not in said, said
-
-    def version(self) -> str:
-        """Of the package that is installed."""
-        return self.run("rpm", "--query", "--queryformat", "%{VERSION}", "kvtierd")
 
 
 @pytest.fixture(scope="module")

@@ -1,17 +1,17 @@
 """No wheel gets into a package or a release without its licence text."""
 
-import json
 import zipfile
 from pathlib import Path
 
 import pytest
-from kvpack import closure, contents, licences, offline, stage, wheels
+from kvpack import closure, licences, offline, stage, wheels
 from kvpack.licences import MissingLicenceError
 
 from tests.support.mentions import Mentions
 
 ROOT = Path(__file__).parents[3]
-ADDED = sorted(path.name for path in licences.ADDED_TEXTS.iterdir() if path.is_dir())
+CHECKED = sorted(path.name for path in licences.ADDED_TEXTS.iterdir() if path.is_dir())
+ADDED = sorted(text.parent.name for text in licences.ADDED_TEXTS.glob("*/LICENSE"))
 
 
 def write_wheel(directory, distribution, files=None):
@@ -34,6 +34,13 @@ def test_a_wheel_with_its_own_text_needs_nothing(tmp_path, name):
     wheel = write_wheel(tmp_path, "acme-1", {f"acme-1.dist-info/{name}": "Terms"})
     licences.add_texts(wheel, tmp_path / "added")
     assert not (tmp_path / "added").exists()
+
+
+def test_a_wheel_with_its_own_text_gets_those_of_the_libraries_inside_it(tmp_path):
+    (distribution,) = (name for name in CHECKED if name.startswith("xxhash-"))
+    wheel = write_wheel(tmp_path, distribution, {f"{distribution}.dist-info/LICENSE": "Terms"})
+    licences.add_texts(wheel, tmp_path / "added")
+    assert "Yann Collet" in (tmp_path / "added/LICENSE.xxHash").read_text()
 
 
 @pytest.mark.parametrize(
@@ -77,15 +84,7 @@ def test_a_release_gets_the_added_texts_and_stops_at_a_wheel_without_any(tmp_pat
         offline.collect_wheels(ROOT, ["x86_64"], out, tmp_path, 0)
 
 
-def test_a_crate_under_an_unknown_licence_is_refused_with_the_file_to_add(tmp_path):
-    crate = {"name": "acme", "version": "1", "licenses": [{"expression": "MIT AND Acme-1.0"}]}
-    sbom = tmp_path / stage.SITE / "smg-1.dist-info/sboms/smg.cyclonedx.json"
-    stage.write_text(sbom, json.dumps({"components": [crate]}))
-    with pytest.raises(MissingLicenceError, match=r"packaging/licences/Acme-1\.0\.txt"):
-        contents.stage_components(tmp_path, ROOT, "kvtierd-gateway")
-
-
-@pytest.mark.parametrize("distribution", ADDED)
+@pytest.mark.parametrize("distribution", CHECKED)
 def test_the_added_texts_are_for_the_locked_versions(distribution):
     name, version = distribution.split("-")
     (entry,) = closure.read_lock_entries(ROOT / "requirements.lock", [name]).values()
