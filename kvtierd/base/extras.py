@@ -40,7 +40,7 @@ def install_hint(*extras: str, plugin: str = "") -> str:
     if is_packaged():
         if extras == ("stacks",):  # py-spy is in no package
             return pip_command(*_requirements_of_extras(extras))
-        return _package_hint(extras, plugin)
+        return _package_hint(plugin)
     origin = json.loads(_read_metadata_file("direct_url.json") or "{}")  # PEP 610
     url = origin.get("url", "")
     parts = urlsplit(url)
@@ -96,17 +96,12 @@ def _plugin_directory(plugin: str) -> str:
     return f"plugins/kvtierd-{plugin}"
 
 
-def _package_hint(extras: tuple[str, ...], plugin: str) -> str:
+def _package_hint(plugin: str) -> str:
     """Returns the apt or dnf command that installs the needed packages, as packaging/build.py names the files."""
     import platform
 
     machine = platform.machine()
-    arch_by_package: dict[str, str] = {}
-    # The gateway has a package of its own. Everything else needs the full kvtierd package.
-    if extras != ("gateway",):
-        arch_by_package["kvtierd"] = machine
-    if "gateway" in extras:
-        arch_by_package["kvtierd-gateway"] = machine
+    arch_by_package = {"kvtierd": machine}
     if plugin:
         # The reference engine's package was released with the architecture in its name, and keeps it.
         arch_by_package[f"kvtierd-plugin-{plugin}"] = machine if plugin == "refengine" else "noarch"

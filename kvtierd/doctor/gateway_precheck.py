@@ -14,14 +14,13 @@ from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, Refusal
 from kvtierd.settings import GatewaySettings, Settings
 
-# A gateway that fails one of these does not start.
-CHECK_IDS: Final = ("gateway.installed", "gateway.files")
+FILES_CHECK_ID: Final = "gateway.files"  # a gateway that fails it does not start
 
 
 async def gateway_refusals(
     view: HostView, settings: Settings, inventory: Inventory, plan: NodePlan, earlier: NodePlan | None
 ) -> list[Refusal]:
-    """Returns a refusal for each of ``CHECK_IDS`` that the plan's gateway fails.
+    """Returns a refusal if the plan's gateway cannot use its key and certificate files.
 
     A check that cannot tell, or whose paths the daemon's sandbox hides, refuses nothing. A gateway that ``earlier`` has
     too is not checked, so that its fault does not block the changes of other units.
@@ -33,7 +32,7 @@ async def gateway_refusals(
     if before is not None and before.digest == gateway.digest:
         return []
     return await _run_as_refusals(
-        view, settings, inventory, plan, set(CHECK_IDS), "the gateway would not start"
+        view, settings, inventory, plan, {FILES_CHECK_ID}, "the gateway would not start"
     )
 
 
@@ -44,7 +43,7 @@ async def replaced_file_refusals(
 
     Only a new certificate is checked, so that an expired one does not keep an old API key valid.
     """
-    check_ids = {"gateway.files", "gateway.certificate"} if has_new_certificate else {"gateway.files"}
+    check_ids = {FILES_CHECK_ID, "gateway.certificate"} if has_new_certificate else {FILES_CHECK_ID}
     outcome = "the gateway keeps the keys that it runs with"
     refusals = await _run_as_refusals(view, settings, inventory, plan, check_ids, outcome)
     return refusals[:1]  # an empty certificate fails both checks
@@ -59,8 +58,8 @@ async def _run_as_refusals(
     outcome: str,
 ) -> list[Refusal]:
     """Runs these checks of the gateway, and returns a refusal that begins with ``outcome`` for each that fails."""
-    if settings.gateway is not None and is_sandboxed(view):
-        check_ids = check_ids - _checks_of_private_paths(settings.gateway)
+    if settings.gateway is not None and is_sandboxed(view) and _has_private_file(settings.gateway):
+        check_ids = check_ids - {FILES_CHECK_ID}
 
     async def known_inventory() -> Inventory:
         return inventory
@@ -83,14 +82,7 @@ async def _run_as_refusals(
     ]
 
 
-def _checks_of_private_paths(gateway: GatewaySettings) -> set[str]:
-    """Returns the ids of the checks whose paths a sandbox hides: the gateway sees the host's /tmp, the daemon not."""
-    paths_by_check = {
-        "gateway.installed": [gateway.python],
-        "gateway.files": [gateway.api_key_file, gateway.tls_cert_file, gateway.tls_key_file],
-    }
-    return {
-        check_id
-        for check_id, paths in paths_by_check.items()
-        if any(path and path.startswith(PRIVATE_DIRECTORIES) for path in paths)
-    }
+def _has_private_file(gateway: GatewaySettings) -> bool:
+    """Returns whether a sandbox hides one of the gateway's files: the gateway sees the host's /tmp, the daemon not."""
+    paths = (gateway.api_key_file, gateway.tls_cert_file, gateway.tls_key_file)
+    return any(path and path.startswith(PRIVATE_DIRECTORIES) for path in paths)

@@ -1,15 +1,13 @@
-"""Checks of the gateway: its package, key files, certificate, exposure and workers."""
+"""Checks of the gateway: its key files, certificate, exposure and workers."""
 
 from __future__ import annotations
 
 import contextlib
 import ssl
-import sys
 import time
 from pathlib import Path
 from typing import Final
 
-from kvtierd.base.extras import install_hint
 from kvtierd.base.secrets.client_keys import read_client_keys
 from kvtierd.base.secrets.files import MIN_SECRET_CHARS
 from kvtierd.base.secrets.old_key_lines import find_old_lines
@@ -40,33 +38,6 @@ async def _local_gateway(context: CheckContext) -> GatewaySettings | None:
         return gateway
     plan = await context.plan()
     return gateway if plan is not None and plan.node in gateway.nodes else None
-
-
-@GROUP.check(
-    "installed",
-    title="Gateway package",
-    why="SMG is an optional package. Without it the gateway cannot start; the engines are not affected.",
-    fix="install the package kvtierd-gateway, or kvtierd's extra gateway",
-)
-async def check_installed(context: CheckContext) -> Outcome:
-    """The gateway's interpreter can import SMG.
-
-    Fails otherwise. Unknown if the import times out. Applies only to an SMG gateway on this node.
-    """
-    gateway = await _local_gateway(context)
-    if gateway is None:
-        return absent(NO_GATEWAY_REASON)
-    if gateway.plugin != "smg":
-        return absent(f"the gateway's driver is {gateway.plugin}")
-    python = gateway.python or sys.executable
-    result = await context.run(python, "-IBc", "import smg.router", user=gateway.user)
-    if result.ok:
-        return ok(f"{python} has SMG")
-    if result.timed_out:
-        return unknown(result.describe())
-    reason = result.stderr.strip().rpartition("\n")[2] or result.error or result.describe()
-    hint = "install smg there, or remove [gateway] python" if gateway.python else install_hint("gateway")
-    return fail(f"{python} cannot import SMG: {reason}", hint)
 
 
 @GROUP.check(

@@ -68,8 +68,6 @@ def test_an_environment_without_pip_is_filled_from_outside(monkeypatch, installe
 def test_a_packaged_kvtierd_names_packages_or_the_plugin_directory(monkeypatch):
     monkeypatch.setattr(extras, "PACKAGE_PREFIX", sys.prefix)
     assert "./kvtierd-plugin-refengine" in extras.install_hint("workload", plugin="refengine")
-    (package,) = extras.install_hint("gateway").partition(" install ")[2].split()
-    assert package.startswith("./kvtierd-gateway")
     assert shlex.split(extras.install_hint("stacks"))[-3:] == [
         "--target",
         extras.LOCAL_PLUGINS,

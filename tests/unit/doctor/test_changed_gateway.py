@@ -50,7 +50,6 @@ def planned_refusals(file, capsys):
     ("mistake", "code", "words"),
     [
         ('api_key_file = "/no/api.key"\n', "plan.refused", "/no/api.key does not exist"),
-        ('python = "/bin/false"\n', "plan.refused", "/bin/false cannot import SMG"),
         pytest.param('[meta]\nuser = "nobody-here"\n', "host.no-user", "nobody-here", marks=AS_ROOT),
     ],
 )
@@ -87,14 +86,3 @@ async def test_a_key_that_the_sandbox_hides_is_not_called_missing(applier, gatew
         await applier.preview()
     monkeypatch.setattr("kvtierd.doctor.gateway_precheck.is_sandboxed", lambda view: True)
     assert "kvtier-gateway-main" in (await applier.preview()).new_units
-
-
-@pytest.mark.slow
-async def test_a_key_that_the_sandbox_hides_spares_no_other_check(applier, gateway, monkeypatch):
-    await applier.reload(True)
-    mistakes = 'api_key_file = "/var/tmp/unseen.key"\npython = "/bin/false"\n'
-    write_settings(applier.node.settings_file, more=gateway + mistakes)
-    monkeypatch.setattr("kvtierd.doctor.gateway_precheck.is_sandboxed", lambda view: True)
-    with pytest.raises(KvtierError, match="cannot import SMG") as refused:
-        await applier.preview()
-    assert "unseen.key" not in refused.value.message
