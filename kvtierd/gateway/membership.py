@@ -17,7 +17,7 @@ from kvtierd.base.wording import join_names
 from kvtierd.cluster.peers.limits import MAX_ENGINES
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.engines.drain import DRAIN_SECONDS, DrainResult, drain
+from kvtierd.engines.drain import DRAIN_SECONDS, DrainExtension, DrainResult, drain
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
 from kvtierd.errors import ClusterError
 from kvtierd.gateway.local import LocalGateway, report_interval_seconds
@@ -182,8 +182,10 @@ class GatewayMembership:
         return {unit: self._add_api_key(self._add_pool(entry)) for unit, entry in entries.items()}
 
     def _add_pool(self, entry: EngineEntry) -> EngineEntry:
-        running = self._node.supervisor.running_spec(placeholder_spec(entry.unit))
-        return dataclasses.replace(entry, lacks_pool=not running.uses_pool)
+        node = self._node
+        planned = node.plan.unit(entry.unit) if node.plan else None
+        lacks_pool = planned is not None and not node.supervisor.running_spec(planned).uses_pool
+        return dataclasses.replace(entry, lacks_pool=lacks_pool)
 
     def _add_api_key(self, entry: EngineEntry) -> EngineEntry:
         """Reads a listed engine's key once for each instance, since the file may already hold that of the next."""
@@ -360,6 +362,27 @@ class GatewayMembership:
             and self._nodes_yet_to_confirm(unit)
         )
 
+    def has_stand_in(self, unit: str) -> bool | None:
+        """Returns whether each gateway routes to an engine, on any node, with a withdrawn one's served name and role.
+
+        Returns ``None`` if no gateway has answered since the engine was withdrawn, or none answers now.
+        """
+        entry = self._entries.get(unit)
+        gateways = self._gateway_recipients().values()
+        if entry is None or not gateways:
+            return False
+        # An earlier answer still counts the engine itself.
+        fresh = [
+            gateway.answer for gateway in gateways if gateway.asked_seconds >= self._changed_seconds[unit]
+        ]
+        answers = [answer for answer in fresh if not answer.problem]
+        if not answers:
+            return None
+        running = [answer for answer in answers if answer.running]
+        if not running:
+            return False if len(answers) == len(gateways) else None
+        return all(answer.routes_to(entry.served_name, entry.role) for answer in running)
+
     # -- orderly stops
 
     @contextlib.contextmanager
@@ -383,11 +406,13 @@ class GatewayMembership:
             self._drained.intersection_update(withdrawn)
             self._node.supervisor.wake()
 
-    async def drain(self, unit: str, deadline_seconds: float) -> DrainResult:
+    async def drain(
+        self, unit: str, deadline_seconds: float, extension: DrainExtension | None = None
+    ) -> DrainResult:
         """Waits until the gateways have dropped an unlisted engine, then until its requests have finished.
 
-        ``deadline_seconds`` limits only the second wait. A gateway that does not confirm within ``CONFIRM_SECONDS``
-        causes a warning event.
+        ``deadline_seconds`` and ``extension`` limit only the second wait. A gateway that does not confirm within
+        ``CONFIRM_SECONDS`` causes a warning event.
         """
         node = self._node
         entry = self._entries.get(unit)
@@ -413,7 +438,11 @@ class GatewayMembership:
             return view is None or entry is None or view.pid is None or view.instance != entry.instance
 
         outcome = await drain(
-            lambda: scraper.observe_now(unit), deadline_seconds=deadline_seconds, ended=has_instance_ended
+            lambda: scraper.observe_now(unit),
+            deadline_seconds=deadline_seconds,
+            clock=monotonic_seconds,
+            ended=has_instance_ended,
+            extension=extension,
         )
         # This spares the stop that follows a second drain. An engine that is not withdrawn may get requests again.
         if entry is not None and entry.run_id in self._withdrawn:
