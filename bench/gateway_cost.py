@@ -26,8 +26,8 @@ from bench.report import Row, report_and_exit
 from kvtierd.base.releases import PREVIOUS_RELEASE
 from kvtierd.plan.gateway import Worker
 from kvtierd.workload.demo import free_ports
+from tests.support.relay_lab import DRIVER, Gateway
 from tests.support.releases import install, unpack
-from tests.support.smg_lab import DRIVER, Gateway
 
 TOKEN_SECONDS = 0.02
 TOKENS = 250
@@ -132,7 +132,7 @@ def cost_rows() -> Iterator[Row]:
             gateway = gateways[name] = Gateway(root / name, stack)
             gateway.write(DRIVER.render_workers([Worker(id="mock", url=urls["direct"])]))
             with (
-                mock.patch("kvtierd.gateway.smg.LAUNCHER", str(tree / "kvtierd/gateway/run_smg.py")),
+                mock.patch("kvtierd.gateway.driver.LAUNCHER", str(tree / "kvtierd/gateway/run_smg.py")),
                 mock.patch("sys.executable", install(tree, root / name / "environment")),
             ):
                 gateway.start()

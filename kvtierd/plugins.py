@@ -31,7 +31,7 @@ DRIVER_MEMBERS = (
 )  # fmt: skip
 GATEWAY_MEMBERS = ("name", "api_version", "launch", "render_workers", "read_workers", "observe")
 
-DEFAULT_GATEWAY = "kvtierd.gateway.smg:SmgDriver"  # loaded by name, like a plugin's driver
+DEFAULT_GATEWAY = "kvtierd.gateway.driver:RelayDriver"  # loaded by name, like a plugin's driver
 LOAD_SECONDS = 20.0  # an import reads many files, perhaps over a network
 # Process-wide, so that a hung plugin costs one thread however often it is loaded.
 _CALLS = DeadlineCalls()

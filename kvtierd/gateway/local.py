@@ -27,10 +27,10 @@ from kvtierd.cluster.peers.facts import ShutdownNotice
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import KvtierError, StateError
 from kvtierd.gateway.client import GatewayError, list_workers, remove_worker
+from kvtierd.gateway.driver import RelayDriver
 from kvtierd.gateway.placeholders import Placeholders
 from kvtierd.gateway.ranks import count_in_flight_by_engine, split_by_port
 from kvtierd.gateway.relay.config import RelayFacts, facts_path
-from kvtierd.gateway.smg import SmgDriver
 from kvtierd.gateway.wire import confirmation_to_wire, report_from_wire
 from kvtierd.gateway.workers import Confirmation, WorkerReport, choose_workers, count_engines
 from kvtierd.node.state import Node
@@ -261,7 +261,7 @@ class LocalGateway:
         if not workers and view is not None and view.stale:
             # The roles may have changed, and nothing was restarted yet.
             (workers, self._excluded) = choose(disaggregated=not plan.disaggregated)
-        has_relay = plan.driver == SmgDriver.name
+        has_relay = plan.driver == RelayDriver.name
         without_relay = set() if has_relay else self._known_served_names(plan)
         placeholders = await self.placeholders.update_listed(
             workers, without_relay, disaggregated=plan.disaggregated
@@ -288,17 +288,20 @@ class LocalGateway:
         self, plan: GatewayPlan, reports: dict[str, WorkerReport], workers: Iterable[Worker]
     ) -> None:
         """Raises ``KvtierError`` if the file cannot be written for the gateway's user."""
-        entries = (entry for report in reports.values() for entry in report.engines)
-        keys_by_id = {
-            rank.id: entry.api_key
-            for entry in entries
-            if entry.worker is not None and entry.api_key is not None
+        entries_by_id = {
+            rank.id: entry
+            for report in reports.values()
+            for entry in report.engines
+            if entry.worker is not None
             for rank in split_by_port([entry.worker])
         }
+        entries = {worker.url: entries_by_id[worker.id] for worker in workers}
         facts = RelayFacts(
             models=sorted(self._known_served_names(plan)),
-            engine_keys={worker.url: keys_by_id[worker.id] for worker in workers if worker.id in keys_by_id},
+            engine_keys={url: entry.api_key for url, entry in entries.items() if entry.api_key is not None},
             old_lines=self._old_key_lines,
+            served_names={url: entry.served_name for url, entry in entries.items() if entry.served_name},
+            without_pool=[url for url, entry in entries.items() if entry.lacks_pool],
         )
         spec = self._node.plan.unit(plan.unit or "") if self._node.plan is not None else None
         user = spec.user if spec is not None else None

@@ -1,10 +1,10 @@
 """Launches the gateway, and replaces it without closing its ports. Usage: ``run_smg.py CONFIG``.
 
-The main process owns the listening sockets, and runs ``kvtierd.gateway.relay`` with its SMG in a child. On a request from
+The main process owns the listening sockets, and runs ``kvtierd.gateway.relay`` in a child. On a request from
 ``kvtierd.units.in_place`` it starts a second child and, once that accepts connections, lets the first finish its requests.
 
-After an upgrade the running main process starts this file as its child, so the child's arguments and the use of its
-channel must stay compatible.
+After an upgrade the running main process starts this file as its child, so the file's name, the child's arguments and
+the use of its channel must stay.
 """
 
 from __future__ import annotations
@@ -206,7 +206,7 @@ def _run_relay(config_path: str, channel: socket.socket, fds: list[int]) -> None
     gc.freeze()
     gc.set_threshold(GC_OBJECTS)
     uvloop.new_event_loop().run_until_complete(run())
-    os._exit(0)  # nothing is left to save, and the kernel ends SMG
+    os._exit(0)  # nothing is left to save
 
 
 def main() -> None:
@@ -221,7 +221,7 @@ def main() -> None:
         if channel is not None:
             _run_relay(config_path, channel, fds[1:])
             return
-        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)  # a request takes four descriptors
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)  # a request takes up to three descriptors
         with contextlib.suppress(ValueError, OSError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))

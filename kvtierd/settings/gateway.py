@@ -28,7 +28,7 @@ class GatewaySettings(Section):
         examples=[29000],
     )
     policy: Literal["cache_aware", "round_robin", "least_load"] = Field(
-        "cache_aware", description="how an engine is chosen; cache_aware: by the prompt's prefix and by load"
+        "cache_aware", description="how an engine is chosen; cache_aware: by its cache and its waiting work"
     )
     sticky_sessions: bool = Field(
         False, description="send requests with the same X-SMG-Routing-Key header to the same engine"
@@ -90,8 +90,8 @@ class GatewaySettings(Section):
     )
     python: AbsolutePath | None = Field(
         None,
-        description="Python interpreter that has the gateway's package; default: kvtierd's own",
-        examples=["/opt/smg/bin/python"],
+        description="Python interpreter for a plugin's gateway; default: kvtierd's own",
+        examples=["/opt/router/bin/python"],
     )
 
     @model_validator(mode="after")

@@ -17,7 +17,6 @@ LAUNCHERS = (
     "kvtierd.endpoint.relay_process",
     "kvtierd.engines.docker_run",
     "kvtierd.gateway.placeholder_servers",
-    "kvtierd.gateway.relay.smg_main",
     "kvtierd.gateway.run_smg",
     "kvtierd.host.ask_engine",
     "kvtierd.host.read_path",

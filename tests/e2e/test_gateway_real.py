@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import Load, errors, reference_texts
-from tests.support.gateway_lab import GatewayNode, replace_gateway, smg_process
+from tests.support.gateway_lab import GatewayNode, relay_process, replace_gateway
 
 pytestmark = [pytest.mark.cluster, pytest.mark.real, pytest.mark.timeout(300)]
 
@@ -59,7 +59,7 @@ def test_a_worker_that_kvtierd_did_not_list_gets_no_request() -> None:
                 return connection.getresponse().status
 
         assert add_stranger(node.read_settings()["gateway"]["port"]) == 404
-        (smg,) = smg_process(node).children()
+        (smg,) = relay_process(node).children()
         inner_ports = [each.laddr.port for each in smg.net_connections() if each.status == "LISTEN"]
         assert 202 in map(add_stranger, inner_ports)
 

@@ -6,7 +6,7 @@ import contextlib
 
 import pytest
 
-from tests.support.smg_lab import Gateway
+from tests.support.relay_lab import Gateway
 
 
 @pytest.fixture

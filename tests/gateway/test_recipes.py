@@ -19,7 +19,7 @@ from tests.e2e.model_files import write_model
 from tests.gateway.ansible_lab import needs_ansible
 from tests.gateway.recipe_lab import ENGINE, PAGE, Hosts, blocks
 from tests.support.gateway_clients import Load, ask, errors, reference_texts
-from tests.support.gateway_lab import smg_process
+from tests.support.gateway_lab import relay_process
 from tests.support.nodes import from_toml, merge
 from tests.support.waiting import wait_until
 
@@ -391,12 +391,12 @@ def renew_certificates(lab, no_request_fails):
 def upgrade(lab, no_request_fails):
     wait_until((lab["host-e"].directory / "state/cluster/epoch.json").exists, 100, "the new voter votes")
     prompts, before = store_blocks(lab), lab.pids()
-    gateway = smg_process(lab["host-a"])
+    gateway = relay_process(lab["host-a"])
     with no_request_fails():
         lab.follow("upgrade")
         lab.settle(pool_mib=384, workers=4)
     assert (lab.restarted(before), lost(lab, prompts)) == (set(), [])
-    assert smg_process(lab["host-a"]) != gateway
+    assert relay_process(lab["host-a"]) != gateway
 
 
 def upgrade_the_endpoints(lab, no_request_fails):

@@ -7,7 +7,7 @@ import socket
 import pytest
 
 from kvtierd.gateway.relay.routes import FORM_ROUTES, INFERENCE_ROUTES
-from tests.support.smg_lab import DRIVER, END, WHOLE, Gateway
+from tests.support.relay_lab import DRIVER, END, WHOLE, Gateway
 from tests.support.waiting import wait_until
 
 SEARCH, CHAT, ENGINES = "search-key-" * 2, "chat-key-" * 3, "engines-key-" * 2

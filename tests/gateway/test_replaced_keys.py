@@ -18,7 +18,7 @@ from tests.gateway.recipe_lab import blocks
 from tests.support.certificates import write_server_certificate
 from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import Load, ask, errors, reference_texts
-from tests.support.gateway_lab import GATEWAY, TINY, GatewayNode, smg_process
+from tests.support.gateway_lab import GATEWAY, TINY, GatewayNode, relay_process
 from tests.support.mentions import Mentions
 from tests.support.waiting import wait_until
 
@@ -130,11 +130,11 @@ def test_apply_brings_a_replaced_key_and_no_rollback_restores_the_old_one(node, 
     assert statuses(node.url, OLD, new) == [401, 200]
     assert (key_notes(node), node.pid("engine-ref")) == ([], engine_pid)
 
-    smg = smg_process(node)
+    smg = relay_process(node)
     key_file.write_bytes(f"{new}\r\n".encode())
     assert key_notes(node) == []
     assert "verdict: unchanged" in kvtierctl(node, *APPLY)
-    assert smg_process(node) == smg
+    assert relay_process(node) == smg
 
     node.configure({"gateway": {"policy": "round_robin"}})
     kvtierctl(node, *APPLY)
@@ -156,11 +156,11 @@ def test_a_bad_verdict_does_not_return_to_the_earlier_key_file(node, key_file):
 
 
 def test_an_empty_key_leaves_the_gateway_alone_and_a_mended_one_starts_it_again(node, key_file):
-    smg = smg_process(node)
+    smg = relay_process(node)
     key_file.write_text("")
     refused = node.kvtierctl(*APPLY)
     assert (refused.returncode, refused.stderr) == (1, Mentions(f"{key_file} is empty"))
-    assert (smg_process(node), statuses(node.url, OLD), len(key_notes(node))) == (smg, [200], 1)
+    assert (relay_process(node), statuses(node.url, OLD), len(key_notes(node))) == (smg, [200], 1)
 
     smg.kill()
     wait_until(lambda: node.unit(GATEWAY).state == "failed", what=node.describe)
@@ -187,7 +187,7 @@ def test_apply_brings_a_certificate_once_it_matches_its_key(node):
 
 
 def test_the_next_daemon_knows_the_key_and_one_without_its_record_restarts_nothing(node, key_file):
-    smg = smg_process(node)
+    smg = relay_process(node)
 
     def restart_daemon():
         node.start_daemon()
@@ -201,7 +201,7 @@ def test_the_next_daemon_knows_the_key_and_one_without_its_record_restarts_nothi
     node.stop_daemon()
     key_file.write_text(NEW)
     restart_daemon()
-    assert (smg_process(node), len(key_notes(node))) == (smg, 1)
+    assert (relay_process(node), len(key_notes(node))) == (smg, 1)
     kvtierctl(node, *APPLY)
     assert statuses(node.url, OLD, NEW) == [401, 200]
 

@@ -6,7 +6,7 @@ from kvtierd.base.releases import PREVIOUS_RELEASE
 from tests.compat.installed_node import UpgradedNode
 from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import Load, ask, errors
-from tests.support.gateway_lab import replace_gateway, smg_process, wait_for_workers
+from tests.support.gateway_lab import relay_process, replace_gateway, wait_for_workers
 from tests.support.releases import unpack
 from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
@@ -29,13 +29,13 @@ def test_a_gateway_of_the_previous_release_keeps_routing_and_takes_a_change_in_p
         with load:
             node.upgrade()
             wait_for_workers(node, 1)
-            first_server = smg_process(node)
+            first_server = relay_process(node)
             kvtierctl(node, "apply", "--wait")
-            assert smg_process(node) == first_server
+            assert relay_process(node) == first_server
 
             node.configure({"gateway": {"route_to_ranks": True}})
             kvtierctl(node, "apply")
-            wait_until(lambda: smg_process(node) != first_server, PATIENCE_SECONDS, "the new server")
+            wait_until(lambda: relay_process(node) != first_server, PATIENCE_SECONDS, "the new server")
             load.wait_for_more(50)
             replace_gateway(node)
             load.wait_for_more(50)

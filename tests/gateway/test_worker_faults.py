@@ -16,7 +16,7 @@ import pytest
 from tests.gateway.faulty_plugin import PLUGIN
 from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import Answer, Load, ask, errors, session, stream
-from tests.support.gateway_lab import GatewayNode, smg_process, wait_for_workers
+from tests.support.gateway_lab import GatewayNode, relay_process, wait_for_workers
 from tests.support.mentions import InOrder
 from tests.support.nodes import SettingsData
 from tests.support.real_tier import install_plugin
@@ -161,7 +161,7 @@ def test_a_thousand_streams_at_once(record_property: Callable[[str, object], Non
             answers = threads.submit(asyncio.run, crowd())
             try:
                 wait_until(lambda: node.running() == 1000, 30, "all streams are open")
-                relay = smg_process(node)
+                relay = relay_process(node)
                 resident_bytes = sum(each.memory_info().rss for each in (relay, *relay.children()))
             finally:
                 node.set_mode("ok")

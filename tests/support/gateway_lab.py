@@ -24,16 +24,16 @@ def wait_for_workers(node: RealNode, count: int, idle_seconds: float = 60) -> No
     wait_until(is_reached, idle_seconds, f"the gateway routes to {count} engines")
 
 
-def smg_process(node: RealNode) -> psutil.Process:
+def relay_process(node: RealNode) -> psutil.Process:
     """The unit's own process is the launcher; the relay, with which its SMG ends, is its newest child."""
     launcher = next(unit.pid for unit in node.status().units if unit.id == GATEWAY)
     return max(psutil.Process(launcher).children(), key=psutil.Process.create_time)
 
 
 def replace_gateway(node: RealNode) -> None:
-    old = smg_process(node)
+    old = relay_process(node)
     kvtierctl(node, "restart", GATEWAY)
-    assert smg_process(node) != old
+    assert relay_process(node) != old
 
 
 class GatewayNode(RealNode):

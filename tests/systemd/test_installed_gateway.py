@@ -58,7 +58,7 @@ def running(host: Host, pids: dict[str, int]) -> set[str]:
     return {unit for unit, pid in pids.items() if str(pid) in processes}
 
 
-def smg_processes(host: Host) -> list[str]:
+def relay_processes(host: Host) -> list[str]:
     # The brackets keep the search from finding itself.
     return host.run("sh", "-c", "grep -las 'smg_main[.]py' /proc/[0-9]*/cmdline", check=False).split()
 
@@ -78,7 +78,7 @@ def test_no_request_fails_during_the_upgrade_and_the_restart_and_smg_is_gone(hos
     assert gateway_user(host) == USER
     assert smg_files(host)
     with host.load(PORT) as results:
-        smg = smg_processes(host)
+        smg = relay_processes(host)
         assert smg
         old = host.daemon_pid()
         host.install("next")
@@ -87,11 +87,11 @@ def test_no_request_fails_during_the_upgrade_and_the_restart_and_smg_is_gone(hos
         assert host.status()["version"] == __version__
         assert smg_files(host) == []
         time.sleep(5)  # requests for the old relay under the new daemon
-        assert smg_processes(host) == smg
+        assert relay_processes(host) == smg
 
         host.run("kvtierctl", "restart", "gateway-main")
         deadline = time.monotonic() + DRAIN_SECONDS
-        while left := smg_processes(host):
+        while left := relay_processes(host):
             assert time.monotonic() < deadline, left
             time.sleep(0.5)
         time.sleep(5)  # requests for the new relay

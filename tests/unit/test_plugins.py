@@ -9,7 +9,7 @@ from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.checks import Check, ok
 from kvtierd.doctor.registry import all_checks, built_in_checks
 from kvtierd.errors import PluginError
-from kvtierd.gateway.smg import SmgDriver
+from kvtierd.gateway.driver import RelayDriver
 from kvtierd.hookspecs import ENTRY_POINT_GROUP, hookimpl
 from kvtierd.plugins import load_plugins
 from tests.support.mentions import Mentions
@@ -208,7 +208,7 @@ def test_a_check_without_a_proper_id_is_a_fault_of_its_plugin(plugin, id_):
 
 @pytest.mark.parametrize(("name", "problem"), [("other", False), ("smg", True)])
 def test_a_plugin_adds_a_gateway_driver_under_a_new_name(plugin, name, problem):
-    entry, driver = plugin("a", None), SmgDriver()
+    entry, driver = plugin("a", None), RelayDriver()
     driver.name, driver.render_workers = name, lambda _: "from the plugin"
     entry.load().kvtierd_gateway_drivers = hookimpl(lambda: [driver])
     found = load_plugins([entry])

@@ -1,6 +1,5 @@
-"""The gateway's own server. It passes requests and answers on as they are, and lets SMG choose the engine.
+"""The gateway's own server. It chooses an engine for each request, and passes request and answer on as they are.
 
-SMG parses each body and writes it anew, so it gets only a stand-in with the model and the prompt. It sends that to the
-engine of its choice through the relay, as its HTTP proxy, and the relay sends the client's request in its place.
-``docs/design/gateway.md`` has the reasons.
+A request goes through ``front`` (key, route, queue), ``exchange`` (attempts), ``router`` with ``choice`` (the engine),
+``link`` (the connection) and ``stream``. ``endings`` judges how it has ended. ``docs/design/gateway.md`` has the reasons.
 """

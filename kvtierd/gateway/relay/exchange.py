@@ -1,188 +1,292 @@
-"""One request of a client, from SMG's choice of an engine to the end of the answer."""
+"""One request of a client, from the choice of an engine to the end of the answer."""
 
 from __future__ import annotations
 
 import asyncio
-import collections
 import contextlib
-import json
-from typing import Final, NamedTuple
+import dataclasses
+import functools
+import secrets
+import time
+from collections.abc import Callable
+from typing import Final
 
-import aiohttp
 from aiohttp import web
-from multidict import CIMultiDict, MultiMapping
 
-from kvtierd.gateway.relay.config import Engine
-from kvtierd.gateway.relay.engines import CONNECT_ERRORS, ENGINE_ERRORS, Engines
-from kvtierd.gateway.relay.prompt_logprobs import PromptLogprobs
+from kvtierd.gateway.relay import endings, handover
+from kvtierd.gateway.relay.endings import Ending, StreamJudge
+from kvtierd.gateway.relay.engine import Engine
+from kvtierd.gateway.relay.headers import ClientHeaders, Headers, filter_answer_headers
+from kvtierd.gateway.relay.link import Link, UnreachableError
+from kvtierd.gateway.relay.models import Models
+from kvtierd.gateway.relay.prefill_facts import PrefillFacts, take_cached_tokens, take_prompt_logprobs
+from kvtierd.gateway.relay.refusals import RefusalError
+from kvtierd.gateway.relay.request_log import LogEntry
+from kvtierd.gateway.relay.router import Demand, Place, Router
 from kvtierd.gateway.relay.routes import (
+    CHAT,
     GENERATING_ROUTES,
-    RANK_FIELDS,
-    RANK_HEADERS,
-    Fields,
+    MESSAGES,
+    RESPONSES,
+    Changes,
     InferenceRequest,
-    RefusalError,
-    make_engine_body,
+    encode_changes,
 )
+from kvtierd.gateway.relay.stream import Stream
 
-REQUEST_ID: Final = "X-Request-Id"
+ATTEMPTS: Final = 2  # a prompt that crashes an engine must not reach all of them
+FREE_ATTEMPTS: Final = 3
 _ROUTED_TO: Final = "X-SMG-Routed-Worker-Id"
 _STREAM_TYPE: Final = "text/event-stream"
-_HOP_HEADERS: Final = frozenset({
-    "connection", "keep-alive", "proxy-authorization", "proxy-connection", "te", "trailer", "transfer-encoding",
-    "upgrade", "content-length", "x-request-id",
-})  # fmt: skip
-# aiohttp has decoded the client's body, and an event cannot be added to a compressed stream.
-_NOT_FOR_ENGINES: Final = _HOP_HEADERS | {
-    "host", "expect", "authorization", "x-api-key", "content-encoding", "accept-encoding",
-}  # fmt: skip
+# Streams of these routes may begin before prefill has.
+_DELTA_ROUTES: Final = frozenset({CHAT, MESSAGES, RESPONSES})
 
 
-class WholeAnswer(NamedTuple):
-    """A whole answer."""
+@dataclasses.dataclass(frozen=True, slots=True)
+class Shared:
+    """What all exchanges have in common."""
 
-    status: int
-    headers: CIMultiDict[str]
-    body: bytes
-
-    def to_response(self) -> web.Response:
-        return web.Response(status=self.status, headers=self.headers, body=self.body)
-
-
-class AttemptReport(NamedTuple):
-    """What SMG hears of an attempt. It counts the status for the engine, and tries again after a failure."""
-
-    status: int
-    body: bytes = b"{}"
+    router: Router
+    models: Models
+    attempt_seconds: float
+    is_disaggregated: bool
 
 
-def answer_refusal(refusal: RefusalError) -> WholeAnswer:
-    """Returns an error in the form that the clients of OpenAI and Anthropic read."""
-    kind = "invalid_request_error" if refusal.status < 500 else "server_error"
-    content = {"type": "error", "error": {"type": kind, "code": refusal.code, "message": str(refusal)}}
-    headers = CIMultiDict({"Content-Type": "application/json"})
-    if refusal.status in {429, 503}:
-        headers["Retry-After"] = "5"
-    return WholeAnswer(refusal.status, headers, json.dumps(content).encode())
+class _AnsweredError(Exception):
+    """A prefill engine has refused the request, so that answer is the attempt's."""
 
-
-def copy_headers(headers: MultiMapping[str], left_out: frozenset[str] = _HOP_HEADERS) -> CIMultiDict[str]:
-    return CIMultiDict((name, value) for name, value in headers.items() if name.lower() not in left_out)
+    def __init__(self, link: Link, body: bytes) -> None:
+        self.link = link
+        self.body = body
 
 
 class Exchange:
-    """SMG calls ``attempt`` for each engine that it chooses: once, again after a failure, and twice for a handover.
+    """Keeps ``entry`` true at each step, since a client that leaves cancels the task.
 
-    Attributes:
-        answer: The last one that an engine has given whole. It goes to the client when SMG has ended.
-        stream: Is set once the client has the head of a stream.
-        has_ended: The engine has sent all of that stream.
-        engine_names: Those of all attempts.
+    Args:
+        changes: What every engine gets in place of the client's fields.
+        finish_head: Adds the gateway's own headers to a response.
     """
 
     def __init__(
         self,
+        shared: Shared,
         client: web.BaseRequest,
         request: InferenceRequest,
-        request_id: str,
-        engines: Engines,
-        *,
-        has_key: bool,
+        headers: ClientHeaders,
+        changes: Changes,
+        demand: Demand,
+        entry: LogEntry,
+        finish_head: Callable[[web.StreamResponse], None],
     ) -> None:
-        self.answer: WholeAnswer | None = None
-        self.stream: web.StreamResponse | None = None
-        self.has_ended = False
-        self.engine_names: list[str] = []
-        self.closes_connection = False
+        self._shared = shared
         self._client = client
         self._request = request
-        self._request_id = request_id
-        self._engines = engines
-        self._has_key = has_key
-        self._prompt_logprobs: PromptLogprobs | None = None
-        self._prefill_begun: dict[str, asyncio.Event] = collections.defaultdict(asyncio.Event)  # by handover
+        self._headers = headers
+        self._changes = changes
+        self._demand = demand
+        self._entry = entry
+        self._finish_head = finish_head
+        self._tried: list[Engine] = []
+        self._attempts_left = ATTEMPTS
+        self._free_attempts_left = FREE_ATTEMPTS
+        self._response: web.StreamResponse | None = None  # the last attempt's
+        self._delivering: Stream | None = None  # once it is set, no other attempt can follow
+        # Of the present attempt:
+        self._cleanup = contextlib.ExitStack()
+        self._awaited: Engine  # the one whose fault a failure now would be
+        self._facts: PrefillFacts | None = None
 
-    async def attempt(self, engine: Engine, routed: Fields) -> AttemptReport:
-        """Sends the client's request to the engine. ``routed`` is the stand-in as SMG has sent it."""
-        if self.stream is not None:
-            return AttemptReport(400)  # after a timeout; a second answer cannot follow half of the first
-        if engine.role == "prefill" and self._request.route not in GENERATING_ROUTES:
-            return AttemptReport(200)  # nothing is handed over, so the decode engine answers alone
-        if engine.role == "both":
-            engine, routed = await self._follow_adapter(engine, routed)
-        self.engine_names.append(engine.name)
-        model = self._engines.name_for(engine, self._request.model)
-        body = make_engine_body(self._request, routed, model=model, is_prefill=engine.role == "prefill")
-        # For SGLang, a client's header would outweigh the rank that SMG has chosen.
-        left_out = _NOT_FOR_ENGINES if RANK_FIELDS.isdisjoint(routed) else _NOT_FOR_ENGINES | RANK_HEADERS
-        headers = copy_headers(self._client.headers, left_out)
-        headers[REQUEST_ID] = self._request_id
-        query = self._client.rel_url.raw_query_string
-        target = self._request.route + (f"?{query}" if query else "")
+    async def run(self) -> web.StreamResponse:
+        """Returns the response, whose head has gone out if it is a stream. Raises ``RefusalError``."""
+        ending = await self._attempt()
+        while self._may_retry(ending):
+            if ending.is_free and self._free_attempts_left:
+                self._free_attempts_left -= 1
+            else:
+                self._attempts_left -= 1
+            self._entry.retries += 1
+            try:
+                ending = await self._attempt()
+            except RefusalError:
+                break  # no engine is left, and the last answer says more than that
+        self._entry.ending = ending
+        if ending.message and self._delivering is not None:
+            self._delivering.write(ending.to_refusal().event)
+        elif ending.message:
+            raise ending.to_refusal()
+        assert self._response is not None
+        return self._response
+
+    def _may_retry(self, ending: Ending) -> bool:
+        has_attempt = self._attempts_left > 1 or (ending.is_free and self._free_attempts_left > 0)
+        return ending.is_worth_retrying and has_attempt and self._delivering is None
+
+    async def _attempt(self) -> Ending:
+        """Raises ``RefusalError`` if there is no engine to try."""
+        self._facts = None
         try:
-            # A gateway that asks for no key must not open an engine that does.
-            async with await self._engines.call(
-                engine, target, headers, body, with_key=self._has_key
-            ) as answer:
-                return await self._take(engine, answer, handover=str(routed.get("bootstrap_room", "")))
-        except CONNECT_ERRORS:
-            return self._fail(
-                RefusalError(503, "no_available_workers", "no engine of this model can be reached")
-            )
-        except ENGINE_ERRORS:
-            return self._fail(RefusalError(502, "engine_failed", "the engine has ended without an answer"))
+            with self._cleanup:
+                async with asyncio.timeout(self._shared.attempt_seconds):
+                    ending = await self._ask()
+        except _AnsweredError as refusal:
+            ending = self._take_whole(refusal.link, refusal.body)
+        except UnreachableError:
+            ending = endings.UNREACHABLE
+        except TimeoutError:
+            ending = endings.TIMED_OUT if self._delivering is None else endings.STREAM_TIMED_OUT
+        except ConnectionError:
+            ending = endings.NO_ANSWER
+        except asyncio.CancelledError:
+            self._record_departure()
+            raise
+        if ending.is_worth_retrying:
+            self._tried.append(self._awaited)
+        if ending.is_server_failure and not ending.is_free:
+            self._awaited.failures.add(self._demand.client, time.monotonic())
+        elif ending.status < 300:
+            self._awaited.failures.clear()
+        return ending
 
-    async def end_stream(self) -> None:
-        """Ends the client's stream, with an error event if the engine has not."""
-        assert self.stream is not None
-        with contextlib.suppress(ConnectionError):
-            if not self.has_ended:
-                error = answer_refusal(
-                    RefusalError(502, "stream_broken", "the engine's stream has broken off")
-                )
-                await self.stream.write(b"\n\nevent: error\ndata: " + error.body + b"\n\n")
-            await self.stream.write_eof()
+    def _record_departure(self) -> None:
+        """Records how far a stream had come when its client left."""
+        if self._delivering is None:
+            return
+        judge = self._delivering.judge
+        if judge.failure is not None:
+            self._entry.ending = judge.failure  # clients leave at an error event
+        elif judge.has_sent_all:
+            self._entry.ending = endings.SERVED
+            self._awaited.failures.clear()
+        else:
+            self._entry.ending = Ending(200, "client_left")
 
-    async def _follow_adapter(self, chosen: Engine, routed: Fields) -> tuple[Engine, Fields]:
-        engine = await self._engines.find_adapter(chosen, self._request.model)
-        return engine, routed if engine is chosen else {}  # a rank was chosen for the other engine
+    async def _ask(self) -> Ending:
+        if not self._shared.is_disaggregated:
+            return await self._ask_alone(self._place("both"))
+        router = self._shared.router
+        if self._request.route not in GENERATING_ROUTES:
+            return await self._ask_alone(self._place("decode"))  # nothing is handed over
+        router.require_engines(self._demand.wanted, "decode")
+        prefill_engine, *_ = router.require_engines(self._demand.wanted, "prefill")
+        if prefill_engine.listing.bootstrap_port or prefill_engine.is_sglang:
+            return await self._ask_both_at_once()
+        if handover.count_choices(self._request) > 1:
+            # The first choice's copy would free prefill's blocks under the others.
+            return await self._ask_alone(self._place("decode"))
+        return await self._ask_one_after_the_other()
 
-    async def _take(self, engine: Engine, answer: aiohttp.ClientResponse, *, handover: str) -> AttemptReport:
-        has_succeeded = answer.status < 300
-        if engine.role == "prefill" and has_succeeded:
-            return await self._take_prefill(answer, handover)
-        if has_succeeded and handover:
-            # Both engines were called at once. If prefill fails, SMG ends this call and can still try another pair.
-            await self._prefill_begun[handover].wait()
-        headers = copy_headers(answer.headers)
-        headers[_ROUTED_TO] = engine.url
-        logprobs = self._prompt_logprobs
-        if not has_succeeded or answer.content_type != _STREAM_TYPE:
-            body = await answer.read()
-            self.answer = WholeAnswer(
-                answer.status, headers, logprobs.add_to_answer(body) if logprobs else body
-            )
-            return AttemptReport(200 if answer.status < 400 else answer.status)
-        headers[REQUEST_ID] = self._request_id
-        self.stream = stream = web.StreamResponse(status=answer.status, headers=headers)
-        if self.closes_connection:
-            stream.force_close()
-        # Either side may leave. SMG is told of no failure, since it would try again.
-        with contextlib.suppress(*ENGINE_ERRORS):
-            await stream.prepare(self._client)
-            while data := await answer.content.readany():
-                await stream.write(logprobs.add_to_stream(data) if logprobs else data)
-            self.has_ended = True
-        return AttemptReport(200)
+    async def _ask_alone(self, place: Place) -> Ending:
+        has_own_rank = "routed_dp_rank" in self._request.fields
+        is_ranked = place.rank is not None and self._request.route in GENERATING_ROUTES and not has_own_rank
+        changes = encode_changes(routed_dp_rank=place.rank) if is_ranked else {}
+        return await self._take(place, await self._send(place, changes))
 
-    async def _take_prefill(self, answer: aiohttp.ClientResponse, handover: str) -> AttemptReport:
-        """Lets decode's answer pass, and gives SMG what it needs for vLLM's handover."""
-        if self._request.asks_for_prompt_logprobs:
-            self._prompt_logprobs = PromptLogprobs(await answer.read())
-        self._prefill_begun[handover].set()
-        body = await answer.read()
-        return AttemptReport(200) if answer.content_type == _STREAM_TYPE else AttemptReport(200, body)
+    async def _ask_one_after_the_other(self) -> Ending:
+        prefill = self._place("prefill")
+        limit = handover.limit_to_prefill(self._request, transfers=prefill.engine.listing.transfers)
+        answer = await self._read_prefill(prefill, await self._send(prefill, limit))
+        self._facts = take_cached_tokens(answer)
+        decode = self._place("decode")  # only now, since its load may have changed during the prefill
+        transfer = handover.take_transfer(answer) if prefill.engine.listing.transfers else {}
+        return await self._take(decode, await self._send(decode, transfer))
 
-    def _fail(self, refusal: RefusalError) -> AttemptReport:
-        self.answer = answer_refusal(refusal)
-        return AttemptReport(refusal.status)
+    async def _ask_both_at_once(self) -> Ending:
+        prefill = self._place("prefill")
+        decode = self._place("decode")
+        draw = functools.partial(secrets.randbits, 63)
+        listing = prefill.engine.listing
+        rooms = handover.make_rooms(self._request, prefill.engine.links.host, listing.bootstrap_port, draw)
+        needs_logprobs = handover.asks_for_prompt_logprobs(self._request)
+        for_prefill = encode_changes(routed_dp_rank=prefill.rank) if prefill.rank is not None else {}
+        for_prefill |= encode_changes(stream=False) if needs_logprobs else {}
+        ranks = {"routed_dp_rank": decode.rank, "disagg_prefill_dp_rank": prefill.rank}
+        for_decode = encode_changes(**{name: rank for name, rank in ranks.items() if rank is not None})
+        prefill_link = await self._send(prefill, {**rooms, **for_prefill})
+        decode_link = await self._send(decode, {**rooms, **for_decode})
+        if needs_logprobs:
+            self._facts = take_prompt_logprobs(await self._read_prefill(prefill, prefill_link))
+            self._awaited = decode.engine
+            return await self._take(decode, decode_link)
+        # Decode would wait minutes for a prefill that has failed. Its answer need not wait for prefill's.
+        computing = asyncio.create_task(self._watch_prefill(prefill, prefill_link, decode_link))
+        self._cleanup.callback(computing.cancel)
+        try:
+            ending = await self._take(decode, decode_link)
+        except ConnectionError:
+            ending = endings.NO_ANSWER
+        failure = computing.result() if computing.done() else None
+        if failure is not None and self._delivering is None and ending.status >= 300:
+            self._awaited = prefill.engine
+            raise failure
+        return ending
+
+    async def _watch_prefill(self, place: Place, link: Link, decode_link: Link) -> Exception | None:
+        """Returns prefill's failure, and with one ends the wait for decode unless the client has its stream."""
+        try:
+            await _read_success(place, link)
+        except (_AnsweredError, ConnectionError) as failure:
+            if self._delivering is None:
+                decode_link.abort()
+            return failure
+        return None
+
+    async def _read_prefill(self, place: Place, link: Link) -> bytes:
+        self._awaited = place.engine
+        return await _read_success(place, link)
+
+    def _place(self, role: str) -> Place:
+        place = self._shared.router.place(self._demand, role, self._tried)
+        self._cleanup.callback(place.ticket.close)
+        return place
+
+    async def _send(self, place: Place, changes: Changes) -> Link:
+        engine = self._awaited = place.engine
+        self._entry.engines.append(engine.name)
+        served_name = self._shared.models.name_for(engine, self._request.model)
+        renaming = encode_changes(model=served_name) if served_name else {}
+        body = self._request.make_body({**self._changes, **renaming, **changes})
+        headers = self._headers
+        lines = headers.lines_without_rank if "routed_dp_rank" in changes else headers.lines
+        link = await engine.send(b"POST", headers.target, lines, body, with_key=headers.has_key)
+        self._cleanup.callback(engine.links.give_back, link)
+        return link
+
+    async def _take(self, place: Place, link: Link) -> Ending:
+        await link.wait_for_head()
+        if link.status >= 300 or not link.find_header("content-type").startswith(_STREAM_TYPE):
+            return self._take_whole(link, await link.read_whole())
+        judge = StreamJudge(stops_at_mark=endings.may_stop_at_mark(self._request))
+        token_mark = b"delta" if self._request.route in _DELTA_ROUTES else b"data:"
+        stream = Stream(link, judge, self._facts, token_mark, place.ticket.on_first_token)
+        await stream.wait_for_first_event()
+        ending = stream.judge_so_far()
+        if ending is not None and ending.message and not stream.has_events:
+            return endings.NO_ANSWER if ending is endings.STREAM_BROKEN else ending
+        if ending is not None and self._may_retry(ending):
+            return ending._replace(message=ending.message or endings.NO_ANSWER.message)
+        self._response = web.StreamResponse(status=link.status, headers=self._copy_headers(link))
+        self._finish_head(self._response)
+        self._delivering = stream
+        self._entry.head_status = link.status
+        return await stream.deliver(self._client, self._response)
+
+    def _take_whole(self, link: Link, body: bytes) -> Ending:
+        ending = endings.judge_whole(link.status, body, stops_at_mark=endings.may_stop_at_mark(self._request))
+        if self._facts is not None and ending.status < 300:
+            body = self._facts.add_to_answer(body)
+        self._response = web.Response(status=link.status, headers=self._copy_headers(link), body=body)
+        return ending
+
+    def _copy_headers(self, link: Link) -> Headers:
+        return [*filter_answer_headers(link.headers), (_ROUTED_TO, self._awaited.listing.url)]
+
+
+async def _read_success(place: Place, link: Link) -> bytes:
+    """Returns a prefill engine's answer, with which its work has ended. Raises ``_AnsweredError`` for a refusal."""
+    body = await link.read_whole()
+    place.ticket.close()
+    if link.status >= 300:
+        raise _AnsweredError(link, body)
+    place.engine.failures.clear()
+    return body

@@ -8,19 +8,19 @@ import datetime
 import json
 import os
 import queue
-import re
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable
 from typing import Final
 
-from prometheus_client import CollectorRegistry, Counter, generate_latest
+from prometheus_client import CollectorRegistry, Counter, Gauge, generate_latest
 
-from kvtierd.gateway.smg import RESPONSES_METRIC
+from kvtierd.gateway.relay import metric_names
+from kvtierd.gateway.relay.endings import Ending
+from kvtierd.gateway.relay.engine import Engine
 
 MAX_WAITING_LINES: Final = 20_000
-_CLIENT_LEFT: Final = 499
-_OWN_SERIES: Final = re.compile(rf"^(?:# \w+ )?{RESPONSES_METRIC}\b.*\n".encode(), re.MULTILINE)
+_CLIENT_LEFT: Final = Ending(499)
 
 
 @dataclasses.dataclass(slots=True)
@@ -31,7 +31,8 @@ class LogEntry:
         team: The name of its key.
         model: The client's name for it, if that is a known one.
         served_name: The model under which it is counted.
-        error: The gateway's own code for a failure; "" for an answer of an engine.
+        head_status: That of a stream, which the client got before the ending was known; else 0.
+        engines: Those of all attempts.
     """
 
     id: str
@@ -39,9 +40,10 @@ class LogEntry:
     team: str = ""
     model: str = ""
     served_name: str = ""
-    status: int = _CLIENT_LEFT
-    error: str = ""
-    engines: Sequence[str] = ()
+    ending: Ending = _CLIENT_LEFT
+    head_status: int = 0
+    retries: int = 0
+    engines: list[str] = dataclasses.field(default_factory=list)
     began_seconds: float = dataclasses.field(default_factory=time.monotonic)
 
 
@@ -51,27 +53,36 @@ class RequestLog:
     def __init__(self, fd: int = 1) -> None:
         self._fd = fd
         self._waiting: queue.Queue[tuple[LogEntry, float, float] | None] = queue.Queue(MAX_WAITING_LINES)
-        self._registry = CollectorRegistry()
+        registry = self._registry = CollectorRegistry()
         labels = ("path", "status_code", "error_code", "model")
-        self._responses = Counter(RESPONSES_METRIC, "Responses to clients.", labels, registry=self._registry)
+        self._responses = Counter(metric_names.RESPONSES, "Responses to clients.", labels, registry=registry)
+        self._retries = Counter(metric_names.RETRIES, "Attempts after a request's first.", registry=registry)
         self._dropped = Counter(
-            "kvtierd_gateway_dropped_log_lines",
-            "Requests without a line in the log.",
-            registry=self._registry,
+            metric_names.DROPPED_LINES, "Requests without a line in the log.", registry=registry
         )
+        self._in_flight = Gauge(
+            metric_names.IN_FLIGHT, "Requests that have left the queue.", registry=registry
+        )
+        self._health = Gauge(metric_names.HEALTH, "1 for a healthy worker.", ["worker"], registry=registry)
         self._writer = threading.Thread(target=self._write_lines, daemon=True)
         self._writer.start()
 
     def add(self, entry: LogEntry) -> None:
-        self._responses.labels(entry.path, entry.status, entry.error, entry.served_name).inc()
+        self._responses.labels(entry.path, entry.ending.status, entry.ending.error, entry.served_name).inc()
+        if entry.retries:
+            self._retries.inc(entry.retries)
         try:
             self._waiting.put_nowait((entry, time.time(), time.monotonic() - entry.began_seconds))
         except queue.Full:
             self._dropped.inc()
 
-    def add_to_metrics(self, smg_metrics: bytes) -> bytes:
-        """Returns SMG's metrics with the responses that clients got in place of those that stand-ins got."""
-        return _OWN_SERIES.sub(b"", smg_metrics) + generate_latest(self._registry)
+    def render_metrics(self, in_flight: int, engines: Iterable[Engine]) -> bytes:
+        self._in_flight.set(in_flight)
+        self._health.clear()
+        for engine in engines:
+            for rank in range(len(engine.lanes)):
+                self._health.labels(engine.listing.url + (f"@{rank}" if rank else "")).set(engine.is_healthy)
+        return generate_latest(self._registry)
 
     def close(self) -> None:
         """Waits briefly for the lines that are left."""
@@ -82,9 +93,8 @@ class RequestLog:
     def _write_lines(self) -> None:
         while (waiting := self._waiting.get()) is not None:
             try:
-                os.write(
-                    self._fd, format_line(*waiting).encode()
-                )  # one write, so that SMG's lines cannot split it
+                # One write, so that the lines of a retired relay cannot split it.
+                os.write(self._fd, format_line(*waiting).encode(errors="backslashreplace"))
             except OSError:
                 self._dropped.inc()
 
@@ -98,8 +108,9 @@ def format_line(entry: LogEntry, ended_unix_seconds: float, duration_seconds: fl
         "team": entry.team,
         "model": entry.model,
         "path": entry.path,
-        "status": entry.status,
+        "status": entry.head_status or entry.ending.status,
         "engine": " ".join(entry.engines),
         "seconds": round(duration_seconds, 3),
     }
-    return json.dumps(fields | ({"error": entry.error} if entry.error else {})) + "\n"
+    error = {"error": entry.ending.error} if entry.ending.error else {}
+    return json.dumps(fields | error, ensure_ascii=False) + "\n"

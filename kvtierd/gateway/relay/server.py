@@ -1,4 +1,4 @@
-"""The life of one relay with its SMG: it starts, takes the launcher's sockets, and gives them up to the next."""
+"""The life of one relay: it starts, takes the launcher's sockets, and gives them up to the next."""
 
 from __future__ import annotations
 
@@ -6,31 +6,33 @@ import asyncio
 import contextlib
 import functools
 import logging
+import resource
 import signal
 import socket
 import ssl
 import sys
 import time
 import traceback
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 
 from aiohttp import web
 from prometheus_client import disable_created_metrics
 
 from kvtierd.base.secrets.client_keys import ClientKey
+from kvtierd.gateway.relay.admission import plan_descriptors
 from kvtierd.gateway.relay.config import StartError, read_admin_key, read_config, read_keys_of_clients
-from kvtierd.gateway.relay.engines import ENGINE_ERRORS, Engines
+from kvtierd.gateway.relay.engine_list import EngineList
 from kvtierd.gateway.relay.front import Front
 from kvtierd.gateway.relay.request_log import RequestLog
-from kvtierd.gateway.relay.smg_process import SmgProcess
-from kvtierd.gateway.relay.smg_proxy import SmgProxy
-from kvtierd.plan.network.addresses import LOOPBACK
 
 OK = b"ok"  # the launcher expects this word
 BACKLOG = 4096
 IDLE_SECONDS = 90.0
-PROXY_IDLE_SECONDS = 3600.0  # SMG closes its connections first, so that none is closed under a request
 POLL_SECONDS = 0.2
+JOIN_SECONDS = 15.0  # below the launcher's wait for the start
+MAX_HEADER_BYTES = 65536  # of one line; proxies for single sign-on add long cookies
+READ_BYTES = 1024**2
+METRICS_CONNECTIONS = 32
 
 Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
 
@@ -44,40 +46,53 @@ class Relay:
         options = self._config["options"]
         self._keys = read_keys_of_clients(self._config)
         self._tls = _load_certificate(options["server_cert_path"], options["server_key_path"])
-        self._smg = SmgProcess(read_admin_key(self._config))
-        self._engines = Engines(options["discovery_file"], options["model_aliases"])
-        self._proxy = SmgProxy(self._engines)
+        self._engines = EngineList(options["discovery_file"], routes_to_ranks=options.get("dp_aware", False))
+        disable_created_metrics()  # type: ignore[no-untyped-call]
         self._log = RequestLog()
-        self._front = Front(options, self._keys, self._engines, self._smg, self._proxy, self._log)
+        open_files, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self._budget = plan_descriptors(
+            open_files, options["max_concurrent_requests"], is_disaggregated=options["pd_disaggregation"]
+        )
+        admin_key = read_admin_key(self._config)
+        self._front = Front(options, self._keys, admin_key, self._engines, self._budget, self._log)
         self._is_stopping = False
 
     async def run(
         self, channel: socket.socket, client_socket: socket.socket, metrics_socket: socket.socket
     ) -> None:
-        """Serves until the channel is closed and the clients have left. Raises ``StartError`` if SMG ends before."""
-        loop = asyncio.get_running_loop()
-        proxy_server = _make_server(self._proxy.handle, PROXY_IDLE_SECONDS)
-        proxy = await loop.create_server(proxy_server, LOOPBACK, 0, backlog=BACKLOG)
-        proxy_port = proxy.sockets[0].getsockname()[1]
-        await self._smg.start(self._config, f"http://{self._proxy.credentials}@{LOOPBACK}:{proxy_port}")
-        smg_end = asyncio.create_task(self._smg.wait_for_end())
-        serving = asyncio.create_task(self._serve(channel, client_socket, metrics_socket))
-        await asyncio.wait([smg_end, serving], return_when=asyncio.FIRST_COMPLETED)
-        self._log.close()
-        if not serving.done():
-            raise smg_end.result()
-        serving.result()
+        """Serves until the channel is closed and the clients have left."""
+        following = asyncio.create_task(self._follow_engines())
+        try:
+            await self._wait_for_engines()
+            await self._serve(channel, client_socket, metrics_socket)
+        finally:
+            following.cancel()
+            self._log.close()
+
+    async def _follow_engines(self) -> None:
+        while True:
+            self._engines.refresh()
+            self._engines.close_idle_links()
+            await asyncio.sleep(POLL_SECONDS)
+
+    async def _wait_for_engines(self) -> None:
+        """The last relay serves meanwhile. With fewer engines, this one would fail requests that that one answers."""
+        self._engines.refresh()
+        deadline_seconds = time.monotonic() + JOIN_SECONDS
+        while time.monotonic() < deadline_seconds:
+            if all(engine.is_healthy or engine.is_unreachable for engine in self._engines.listed):
+                return
+            await asyncio.sleep(POLL_SECONDS / 10)
 
     async def _serve(
         self, channel: socket.socket, client_socket: socket.socket, metrics_socket: socket.socket
     ) -> None:
         loop = asyncio.get_running_loop()
-        # The last relay serves meanwhile. With fewer workers, this one would fail requests that that one answers.
-        await self._smg.wait_for_workers(self._engines.list)
-        clients = _make_server(self._front.handle, IDLE_SECONDS)
+        clients = BoundedServer(self._front.handle, self._budget.connections, self._front.active)
+        scrapers = BoundedServer(self._answer_metrics, METRICS_CONNECTIONS, ())
         listeners = [
             await loop.create_server(clients, sock=client_socket, ssl=self._tls, backlog=BACKLOG),
-            await loop.create_server(_make_server(self._answer_metrics, IDLE_SECONDS), sock=metrics_socket),
+            await loop.create_server(scrapers, sock=metrics_socket),
         ]
         channel.setblocking(False)
         closing = asyncio.create_task(loop.sock_recv(channel, 1))
@@ -111,27 +126,49 @@ class Relay:
         return self._keys
 
     async def _answer_metrics(self, _: web.BaseRequest) -> web.Response:
-        try:
-            metrics = self._log.add_to_metrics(await self._smg.read_metrics())
-        except ENGINE_ERRORS:
-            return web.Response(status=503)
+        metrics = self._log.render_metrics(self._front.queue.running, self._engines.listed)
         response = web.Response(body=metrics, content_type="text/plain")
         response.force_close()  # or a scraper would stay with a retired relay
         return response
 
 
-def _make_server(handler: Handler, idle_seconds: float) -> web.Server:
-    # aiohttp's own log would quote a malformed request, with its key.
-    silent = logging.getLogger("kvtierd.gateway.relay.http")
-    silent.disabled = True
-    disable_created_metrics()  # type: ignore[no-untyped-call]
-    return web.Server(
-        functools.partial(_report_faults, handler),
-        handler_cancellation=True,
-        keepalive_timeout=idle_seconds,
-        access_log=None,
-        logger=silent,
-    )
+class BoundedServer(web.Server):
+    """Beyond ``max_connections``, a new connection closes the oldest that is not ``busy``."""
+
+    def __init__(self, handler: Handler, max_connections: int, busy: Container[web.RequestHandler]) -> None:
+        # aiohttp's own log would quote a malformed request, with its key.
+        silent = logging.getLogger("kvtierd.gateway.relay.http")
+        silent.disabled = True
+        super().__init__(
+            functools.partial(_report_faults, handler),
+            handler_cancellation=True,
+            keepalive_timeout=IDLE_SECONDS,
+            max_line_size=MAX_HEADER_BYTES,
+            max_field_size=MAX_HEADER_BYTES,
+            read_bufsize=READ_BYTES,
+            access_log=None,
+            logger=silent,
+        )
+        self._max_connections = max_connections
+        self._busy = busy
+        self._open: dict[web.RequestHandler, asyncio.Transport] = {}
+
+    def connection_made(self, handler: web.RequestHandler, transport: asyncio.Transport) -> None:
+        super().connection_made(handler, transport)
+        if len(self._open) >= self._max_connections:
+            self._close_oldest_idle()
+        self._open[handler] = transport
+
+    def connection_lost(self, handler: web.RequestHandler, exc: BaseException | None = None) -> None:
+        super().connection_lost(handler, exc)
+        self._open.pop(handler, None)
+
+    def _close_oldest_idle(self) -> None:
+        for handler, transport in self._open.items():
+            if handler not in self._busy and not transport.get_write_buffer_size():
+                del self._open[handler]
+                transport.abort()
+                return
 
 
 async def _report_faults(handler: Handler, request: web.BaseRequest) -> web.StreamResponse:

@@ -11,7 +11,7 @@ from kvtierd.errors import ClusterError
 from kvtierd.gateway import local as local_gateway
 from kvtierd.gateway import membership as gateway
 from kvtierd.gateway.client import GatewayError
-from kvtierd.gateway.smg import SmgDriver
+from kvtierd.gateway.driver import RelayDriver
 from kvtierd.gateway.wire import report_from_wire, report_to_wire
 from kvtierd.gateway.workers import EngineEntry, WorkerReport, count_engines
 from kvtierd.node.restart_queue import Restart
@@ -40,7 +40,7 @@ class NodeBehindGateway:
         self.new_daemon()
 
     def new_daemon(self):
-        plugins = mock_of(PluginSet, gateways={"smg": SmgDriver()}, drivers={})
+        plugins = mock_of(PluginSet, gateways={"smg": RelayDriver()}, drivers={})
         self.node = make_node(self.file.parent, A, B, GATEWAY, plugins=plugins)
         self.being_proved = set()
         self.gateway = gateway.GatewayMembership(
@@ -121,6 +121,16 @@ async def test_a_draining_engine_goes_back_in_when_the_other_one_crashes(lab):
         await lab.reach("out", "out")
         assert not lab.scheduler.confirm_stop(restart)
     await lab.reach("in", "out")
+
+
+async def test_a_withdrawn_engine_is_not_its_own_stand_in(lab):
+    with lab.gateway.withdraw_temporarily(A):
+        assert lab.gateway.has_stand_in(A) is None
+        await lab.reach("out", "in")
+        assert lab.gateway.has_stand_in(A) is True
+        lab.node.supervisor.show(B, "backoff", pid=None)
+        await lab.reach("out", "out")
+        await until(lambda: lab.gateway.has_stand_in(A) is False)
 
 
 async def test_a_stop_waits_for_the_confirmation_but_not_for_ever(lab, monkeypatch):
@@ -246,7 +256,7 @@ async def test_the_relay_is_told_of_a_model_without_an_engine(lab):
 
 
 async def test_a_plugins_gateway_gets_a_placeholder_for_a_model_without_an_engine(lab):
-    lab.node.plugins.gateways["other"] = SmgDriver()
+    lab.node.plugins.gateways["other"] = RelayDriver()
     change_plan(lab.node, gateway=lab.node.plan.gateway.model_copy(update={"driver": "other"}))
     lose_all_engines(lab)
     await until(lambda: "a/1" not in lab.written())

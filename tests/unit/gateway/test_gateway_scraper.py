@@ -1,7 +1,7 @@
 import itertools
 
+from kvtierd.gateway.driver import RelayDriver
 from kvtierd.gateway.scraper import GatewayScraper, GatewayTarget
-from kvtierd.gateway.smg import SmgDriver
 from kvtierd.host.view import HostView
 from kvtierd.observe import observer as module
 from kvtierd.plan.gateway import GatewayPlan
@@ -25,7 +25,7 @@ async def test_totals_outlast_a_restart_and_gauges_do_not(tmp_path, monkeypatch)
     server = Meta()
     async with server.serve() as url:
         plan = GatewayPlan(driver="smg", nodes=("a",), unit="g", metrics_url=f"{url}/metrics")
-        target = GatewayTarget(plan, SmgDriver(), "first")
+        target = GatewayTarget(plan, RelayDriver(), "first")
         scraper, clock = GatewayScraper(), itertools.count(0.0, 10.0).__next__
         poll = module.Poll(5.0, lambda: bool(target and target.instance), lambda: scraper.poll(target, clock))
         observer = module.Observer(

@@ -5,7 +5,7 @@ import json
 import pytest
 from pydantic import ValidationError
 
-from kvtierd.gateway.smg import SmgDriver
+from kvtierd.gateway.driver import RelayDriver
 from kvtierd.plan.inventory import PortOwner
 from kvtierd.plan.model import HttpCall
 from kvtierd.units.in_place import can_restart_in_place
@@ -24,7 +24,7 @@ def planned(gateway, *engines, launch=None, driver=None, inventory=None, kind=Fa
         inventory or host(HOST),
         {"fake": kind(**launch or {})},
         node="a",
-        gateways={"smg": driver or SmgDriver()},
+        gateways={"smg": driver or RelayDriver()},
     )
 
 
@@ -195,5 +195,5 @@ def test_a_driver_learns_where_the_gateway_of_its_engine_listens(table, listens)
     settings = configured(
         engine=[engine(name="e", devices=[0])], gateway={"host": "0.0.0.0"} | table, cluster=CLUSTER
     )
-    plan(settings, host(HOST), {"fake": driver}, node="a", gateways={"smg": SmgDriver()})
+    plan(settings, host(HOST), {"fake": driver}, node="a", gateways={"smg": RelayDriver()})
     assert set(seen) == {listens}

@@ -8,7 +8,7 @@ from kvtierd.cli.console import Console
 from kvtierd.cli.model_table import model_table
 from kvtierd.cluster.peers.limits import accept
 from kvtierd.cluster.v1.peers_pb2 import Traffic
-from kvtierd.gateway.smg import SmgDriver
+from kvtierd.gateway.driver import RelayDriver
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation
 from kvtierd.settings.difference import SettingDifference, could_restore_api_key
@@ -34,12 +34,12 @@ smg_http_responses_total{path="/v1/completions",status_code="413",error_code="bo
 
 
 def test_the_only_model_has_all_failures_but_those_of_made_up_names():
-    rows = responses_by_model(GatewayObservation(), SmgDriver().observe(SMG + OWN_REFUSALS), ["chat"])
+    rows = responses_by_model(GatewayObservation(), RelayDriver().observe(SMG + OWN_REFUSALS), ["chat"])
     assert rows == {"chat": {"served": 4, "400": 4, "401": 7, "4xx": 2, "429": 20, "5xx": 11}, "": {"404": 6}}
 
 
 def test_several_models_have_their_own_responses_and_share_one_row_for_the_gateways_refusals():
-    rows = responses_by_model(GatewayObservation(), SmgDriver().observe(SMG + OWN_REFUSALS), ["idle", "chat"])
+    rows = responses_by_model(GatewayObservation(), RelayDriver().observe(SMG + OWN_REFUSALS), ["idle", "chat"])
     assert rows == {
         "chat": {"served": 4, "400": 3, "5xx": 11},
         "idle": {},

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from kvtierd.gateway import client
-from tests.support.smg_lab import DRIVER, Gateway
+from tests.support.relay_lab import DRIVER, Gateway
 from tests.support.waiting import wait_until
 
 

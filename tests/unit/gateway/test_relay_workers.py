@@ -4,12 +4,12 @@ import json
 
 import pytest
 
+from kvtierd.gateway.driver import RelayDriver
 from kvtierd.gateway.ranks import count_in_flight_by_engine
-from kvtierd.gateway.smg import SmgDriver
 
 
 def test_a_worker_cannot_hide_behind_the_labels_of_another():
-    driver = SmgDriver()
+    driver = RelayDriver()
     entry = {"labels": {"smg.ai/discovery-id": "a/one"}, "url": "http://10.0.0.1:8000"}
     listed = [
         {**entry, "id": "1", "status": "ready"},
@@ -25,7 +25,7 @@ def test_a_worker_cannot_hide_behind_the_labels_of_another():
 @pytest.mark.parametrize("body", [b"[]", b"{}", b'{"workers": [{"url": "http://h:1", "status": "ready"}]}'])
 def test_another_shape_is_a_value_error(body):
     with pytest.raises(ValueError, match="not SMG's list"):
-        SmgDriver().read_workers(body)
+        RelayDriver().read_workers(body)
 
 
 def test_the_ranks_behind_one_address_are_one_engine_at_that_address():
@@ -35,6 +35,6 @@ def test_the_ranks_behind_one_address_are_one_engine_at_that_address():
         | {"url": f"{url}@{rank}", "dp_base_url": url, "dp_rank": rank}
         for rank in range(2)
     ]
-    states = SmgDriver().read_workers(json.dumps({"workers": listed}).encode())
+    states = RelayDriver().read_workers(json.dumps({"workers": listed}).encode())
     assert {state.url for state in states.values()} == {url}
     assert count_in_flight_by_engine(states) == {"a/one": 5}

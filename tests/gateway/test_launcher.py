@@ -22,7 +22,7 @@ from kvtierd.errors import UnitError
 from kvtierd.gateway import client
 from kvtierd.workload.demo import free_ports
 from tests.support.certificates import write_server_certificate
-from tests.support.smg_lab import DRIVER, END
+from tests.support.relay_lab import DRIVER, END
 from tests.support.waiting import wait_until
 
 

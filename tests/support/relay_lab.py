@@ -19,8 +19,8 @@ import psutil
 from kvtierd.base.files import write_atomic
 from kvtierd.base.secrets.files import new_secret
 from kvtierd.gateway import client
+from kvtierd.gateway.driver import RelayDriver
 from kvtierd.gateway.relay.config import RelayFacts, facts_path
-from kvtierd.gateway.smg import SmgDriver
 from kvtierd.node.host_setup import sync_files
 from kvtierd.plan.gateway import GatewayContext, GatewayPlan, Worker
 from kvtierd.plan.model import UnitSpec
@@ -29,7 +29,7 @@ from kvtierd.units.in_place import restart_in_place
 from kvtierd.workload.demo import free_ports
 from tests.support.waiting import wait_until
 
-DRIVER = SmgDriver()
+DRIVER = RelayDriver()
 END = b'data: {"choices":[{"text":"b","finish_reason":"stop"}]}\n\ndata: [DONE]\n\n'
 WHOLE = b'{"kv_transfer_params": {"from": "prefill"},  "own": 1.10}'
 

@@ -1,0 +1,166 @@
+"""Judges how an answer has ended. Retries, the log and the metrics, and so ``status`` and verdicts, go by that. Pure."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from typing import Final, NamedTuple
+
+from kvtierd.base.json_fields import FieldReader, parse_small
+from kvtierd.gateway.relay.refusals import RefusalError
+from kvtierd.gateway.relay.routes import InferenceRequest
+
+_RETRIED_STATUSES: Final = frozenset({408, 429, 500, 502, 503, 504})
+# Within a JSON string a quote is escaped, so no text of a model looks like these.
+_RECOMPUTED: Final = re.compile(rb'"stop_(?:reason|sequence)"\s*:\s*"recomputed"')
+_ABORTED: Final = re.compile(rb'"finish_reason"\s*:\s*(?:\{\s*"type"\s*:\s*)?"(?:abort|error)"')
+_FINISHED: Final = re.compile(
+    rb'^data: ?\[DONE\]|"finish_reason"\s*:\s*["{]|"type"\s*:\s*'
+    rb'"(?:message_stop|response\.(?:completed|incomplete)|message-end|transcript\.text\.done)"',
+    re.MULTILINE,
+)
+_LAST_EVENT: Final = re.compile(
+    rb'^data: ?\[DONE\]|"(?:message_stop|response\.(?:completed|incomplete))"', re.MULTILINE
+)
+_read_event: Final = FieldReader(["error", "type", "object", "code"]).read
+_CLIENTS_MISTAKES: Final = ("invalid_request_error", "BadRequestError")
+
+
+class Ending(NamedTuple):
+    """How an attempt, or a whole request, has ended.
+
+    Attributes:
+        status: The one under which it counts. A stream's head had 200, whatever this is.
+        error: The gateway's code for a failure; "" for an engine's own status.
+        message: If the engine has told the client nothing of the failure, the gateway says this.
+        is_free: The attempt cannot have harmed an engine, so it is not one of a request's two.
+    """
+
+    status: int
+    error: str = ""
+    message: str = ""
+    is_free: bool = False
+
+    @property
+    def is_worth_retrying(self) -> bool:
+        return self.status in _RETRIED_STATUSES
+
+    @property
+    def is_server_failure(self) -> bool:
+        return self.status >= 500
+
+    def to_refusal(self) -> RefusalError:
+        return RefusalError(self.status, self.error, self.message)
+
+
+SERVED: Final = Ending(200)
+UNREACHABLE: Final = Ending(
+    503, "no_available_workers", "no engine of this model can be reached", is_free=True
+)
+NO_ANSWER: Final = Ending(502, "engine_failed", "the engine has ended without an answer")
+TIMED_OUT: Final = Ending(504, "request_timeout", "no answer has come within [gateway] request_timeout")
+STREAM_BROKEN: Final = Ending(502, "stream_broken", "the engine's stream has broken off")
+STREAM_TIMED_OUT: Final = Ending(504, "stream_broken", "the stream has outlasted [gateway] request_timeout")
+ABORTED: Final = Ending(502, "answer_cut", "the engine has aborted the answer")
+RECOMPUTED: Final = Ending(503, "answer_cut", "the engine had no room to finish the answer", is_free=True)
+
+
+def may_stop_at_mark(request: InferenceRequest) -> bool:
+    """Returns whether "recomputed" is one of the client's own stop strings, and so no sign of a cut answer."""
+    stops = (request.option("stop"), request.option("stop_sequences"))
+    return any(stop == "recomputed" or (isinstance(stop, list) and "recomputed" in stop) for stop in stops)
+
+
+def judge_whole(status: int, body: bytes, *, stops_at_mark: bool = False) -> Ending:
+    """Judges an answer that is no stream."""
+    cut = _find_cut(body, stops_at_mark=stops_at_mark) if status < 300 else None
+    return cut or Ending(status)
+
+
+def _find_cut(text: bytes, *, stops_at_mark: bool) -> Ending | None:
+    """Finds an answer that the engine has given up, and sends as if it were finished."""
+    # vllm-ascend's recompute scheduler does so when a decode engine is full.
+    if b'"recomputed"' in text and not stops_at_mark and _RECOMPUTED.search(text):
+        return RECOMPUTED
+    if (b'"abort"' in text or b'"error"' in text) and _ABORTED.search(text):
+        return ABORTED
+    return None
+
+
+class StreamJudge:
+    """Follows the lines of a stream of events.
+
+    Attributes:
+        failure: The first one that the stream has shown.
+        is_cut: The rest of the stream must not reach the client, who would take half an answer for a whole one.
+    """
+
+    __slots__ = ("_earlier_lines", "_last_lines", "_stops_at_mark", "failure", "is_cut")
+
+    def __init__(self, *, stops_at_mark: bool = False) -> None:
+        self.failure: Ending | None = None
+        self.is_cut = False
+        self._stops_at_mark = stops_at_mark
+        self._last_lines = self._earlier_lines = b""
+
+    def pass_on(self, lines: bytes) -> bytes:
+        """Takes whole lines, and returns those that the client may get. This runs for each token."""
+        if self.is_cut:
+            return b""
+        if b'"error"' in lines or b'"recomputed"' in lines or b'"abort"' in lines:
+            lines = self._examine(lines)
+        if b"data:" in lines:
+            self._earlier_lines = self._last_lines
+            self._last_lines = lines
+        return lines
+
+    @property
+    def has_sent_all(self) -> bool:
+        """Whether the last event has passed. Clients leave then, without waiting for the end of the body."""
+        return _LAST_EVENT.search(self._last_lines) is not None
+
+    def judge_end(self, *, is_complete: bool) -> Ending:
+        """``is_complete``: the body has ended as HTTP requires."""
+        if self.failure is not None:
+            return self.failure
+        # The event with the usage may follow the one that finishes the answer.
+        has_finished = _FINISHED.search(self._last_lines) or _FINISHED.search(self._earlier_lines)
+        return SERVED if self.has_sent_all or (is_complete and has_finished) else STREAM_BROKEN
+
+    def _examine(self, lines: bytes) -> bytes:
+        start = 0
+        for line in lines.splitlines(keepends=True):
+            if line.startswith(b"data:") and self.failure is None:
+                self.failure = _judge_error_event(line)
+                if self.failure is None and (cut := _find_cut(line, stops_at_mark=self._stops_at_mark)):
+                    self.failure = cut
+                    self.is_cut = True
+                    return _without_open_event(lines[:start])
+            start += len(line)
+        return lines
+
+
+def _without_open_event(lines: bytes) -> bytes:
+    """Drops the line that names an event whose data is not to follow."""
+    last_line_at = lines.rfind(b"\n", 0, -1) + 1
+    return lines[:last_line_at] if lines.startswith(b"event:", last_line_at) else lines
+
+
+def _judge_error_event(line: bytes) -> Ending | None:
+    """Returns the failure if the line's data is an engine's error. A client's mistake keeps its status."""
+    if b'"error"' not in line:
+        return None
+    with contextlib.suppress(ValueError):
+        fields = _read_event(memoryview(line)[len(b"data:") :])
+        kinds = (parse_small(fields.get("type")), parse_small(fields.get("object")))
+        if "error" in fields or "error" in kinds or "response.failed" in kinds:
+            return Ending(_find_status(parse_small(fields.get("error")), fields.get("code")), "engine_error")
+    return None
+
+
+def _find_status(error: object, top_level_code: memoryview | None) -> int:
+    details = error if isinstance(error, dict) else {}
+    code = details.get("code", parse_small(top_level_code))
+    if isinstance(code, int) and 400 <= code < 500:
+        return code
+    return 400 if details.get("type") in _CLIENTS_MISTAKES else 502

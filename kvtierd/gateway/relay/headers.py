@@ -1,0 +1,95 @@
+"""Which headers pass between a client and an engine, and which pages in a browser may use the gateway."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from aiohttp import web
+
+from kvtierd.gateway.relay.refusals import RefusalError
+from kvtierd.gateway.relay.routes import refuse_handover_headers
+
+Headers = list[tuple[str, str]]
+
+REQUEST_ID: Final = "X-Request-Id"
+_HOP_HEADERS: Final = frozenset({
+    "connection", "keep-alive", "proxy-authorization", "proxy-connection", "te", "trailer", "transfer-encoding",
+    "upgrade", "content-length", "x-request-id",
+})  # fmt: skip
+# aiohttp has decoded the client's body, and the gateway must be able to read the answer.
+_NOT_FOR_ENGINES: Final = frozenset(name.encode() for name in _HOP_HEADERS) | {
+    b"host", b"expect", b"authorization", b"x-api-key", b"content-encoding", b"accept-encoding",
+}  # fmt: skip
+_RANK_HEADERS: Final = frozenset({b"x-data-parallel-rank", b"x-override-routed-dp-rank"})
+_PREFLIGHT_SECONDS: Final = 600
+
+
+class ClientHeaders:
+    """What engines get of a client's request beside its body. Raises ``RefusalError`` for a header of a handover.
+
+    Attributes:
+        has_key: The client has shown one. A gateway that asks for no key must not open an engine that does.
+    """
+
+    __slots__ = ("_headers", "has_key", "target")
+
+    def __init__(self, client: web.BaseRequest, request_id: str, *, has_key: bool) -> None:
+        self.has_key = has_key
+        query = client.rel_url.raw_query_string
+        self.target = (client.path + (f"?{query}" if query else "")).encode(errors="surrogateescape")
+        headers = [(name.lower(), name, value) for name, value in client.raw_headers]
+        refuse_handover_headers([key for key, _, _ in headers])
+        self._headers = [header for header in headers if header[0] not in _NOT_FOR_ENGINES]
+        self._headers.append((b"", REQUEST_ID.encode(), request_id.encode()))
+
+    @property
+    def lines(self) -> bytes:
+        return b"".join([b"%b: %b\r\n" % (name, value) for _, name, value in self._headers])
+
+    @property
+    def lines_without_rank(self) -> bytes:
+        """For SGLang, a client's header would outweigh the rank that the gateway has chosen."""
+        kept = [(name, value) for key, name, value in self._headers if key not in _RANK_HEADERS]
+        return b"".join([b"%b: %b\r\n" % header for header in kept])
+
+
+def filter_answer_headers(headers: Iterable[tuple[str, str]]) -> Headers:
+    """Engines let every page in a browser read their answers. Here the gateway decides that."""
+    return [
+        (name, value)
+        for name, value in headers
+        if (key := name.lower()) not in _HOP_HEADERS and not key.startswith("access-control-")
+    ]
+
+
+def is_preflight(request: web.BaseRequest) -> bool:
+    return request.method == "OPTIONS" and "Access-Control-Request-Method" in request.headers
+
+
+def answer_preflight(request: web.BaseRequest) -> web.Response:
+    """For a gateway with keys. A page that lacks one gains nothing by it."""
+    headers = {"Access-Control-Allow-Methods": "GET, POST", "Access-Control-Max-Age": str(_PREFLIGHT_SECONDS)}
+    asked = request.headers.get("Access-Control-Request-Headers", "")
+    if asked and asked.isascii():
+        headers["Access-Control-Allow-Headers"] = asked
+    return web.Response(status=204, headers=headers)
+
+
+def allow_origin(request: web.BaseRequest, response: web.StreamResponse) -> None:
+    """For a gateway with keys: lets the page read the response."""
+    if "Origin" in request.headers:
+        response.headers["Access-Control-Allow-Origin"] = "*"
+        response.headers["Access-Control-Expose-Headers"] = "*"
+
+
+def refuse_foreign_page(request: web.BaseRequest) -> None:
+    """For a gateway without keys, which any page could use through its reader's browser. Raises ``RefusalError``."""
+    headers = request.headers
+    if "Origin" not in headers or headers.get("Sec-Fetch-Site") == "same-origin":
+        return
+    # For another origin, a browser sends JSON only after a preflight. Forms and plain text need none.
+    needs_no_preflight = request.method == "POST" and request.content_type != "application/json"
+    if is_preflight(request) or needs_no_preflight:
+        message = "pages in a browser can use only a gateway that has keys; set [gateway] api_key_file"
+        raise RefusalError(403, "origin_refused", message)

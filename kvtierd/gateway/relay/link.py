@@ -1,0 +1,233 @@
+"""Connections to an engine. An answer's bytes can go on from the socket's callback, so that no task wakes for a token."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import socket
+import time
+from collections.abc import Callable, Sequence
+from typing import Final, cast
+
+import httptools
+from yarl import URL
+
+from kvtierd.base.json_fields import Text
+from kvtierd.gateway.relay.refusals import RefusalError
+
+CONNECT_SECONDS: Final = 5.0
+IDLE_SECONDS: Final = 2.0  # below uvicorn's 5 s, or a request could meet the engine's closing
+# A host that has lost its power or its cable sends no reset. Its kernel answers the probes, however busy the engine is.
+SILENT_SECONDS: Final = 35
+_PROBE_SECONDS: Final = 5
+_SOCKET_OPTIONS: Final = (
+    (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 2 * _PROBE_SECONDS),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _PROBE_SECONDS),
+    (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * SILENT_SECONDS),
+)
+_FRAMING_HEADERS: Final = frozenset({"content-length", "transfer-encoding"})
+
+
+class UnreachableError(OSError):
+    """No connection was made, so the engine has got nothing."""
+
+
+class Link(asyncio.Protocol):
+    """One connection, with one request at a time.
+
+    Attributes:
+        status: The answer's; 0 until its head has come.
+        headers: The answer's, with the names as they came.
+        is_complete: The answer has ended as HTTP requires.
+        has_ended: It has, or the connection is lost.
+    """
+
+    def __init__(self) -> None:
+        self.status = 0
+        self.headers: list[tuple[str, str]] = []
+        self.is_complete = False
+        self.has_ended = False
+        self.is_reusable = False
+        self.idle_since_seconds = 0.0
+        self._parts: list[bytes] = []
+        self._sink: Callable[[bytes], None] | None = None
+        self._waiter: asyncio.Future[None] | None = None
+        self._transport: asyncio.Transport
+        self.on_body = self._parts.append  # the parser calls it
+        self._parser: httptools.HttpResponseParser | None = httptools.HttpResponseParser(self)
+
+    def send(self, head: bytes, body: Sequence[Text]) -> None:
+        self.status = 0
+        self.headers = []
+        self.is_complete = self.has_ended = self.is_reusable = False
+        self._transport.writelines((head, *body))
+
+    def find_header(self, lowercase_name: str) -> str:
+        return next((value for name, value in self.headers if name.lower() == lowercase_name), "")
+
+    async def wait(self) -> None:
+        """Returns at the answer's head, at its end, and at ``wake``. One task may wait."""
+        self._waiter = asyncio.get_running_loop().create_future()
+        await self._waiter
+
+    def wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    async def wait_for_head(self) -> None:
+        """Raises ``ConnectionError`` if none comes."""
+        while not self.status:
+            if self.has_ended:
+                raise ConnectionResetError
+            await self.wait()
+
+    async def read_whole(self) -> bytes:
+        """Returns the body. Raises ``ConnectionError`` if it breaks off."""
+        while not self.has_ended:
+            await self.wait()
+        if not self.is_complete:
+            raise ConnectionResetError
+        return self._take_parts()
+
+    def pour(self, sink: Callable[[bytes], None]) -> None:
+        """Gives the sink the body so far, and from now on each piece as it comes."""
+        self._sink = sink
+        if self._parts:
+            sink(self._take_parts())
+
+    def pause(self) -> None:
+        if not self._transport.is_closing():
+            self._transport.pause_reading()
+
+    def resume(self) -> None:
+        if not self._transport.is_closing():
+            self._transport.resume_reading()
+
+    def release(self) -> None:
+        """Forgets the answer, so that the link can wait for the next request."""
+        self._sink = None
+        self._parts.clear()
+        self.resume()
+        self.idle_since_seconds = time.monotonic()
+
+    def abort(self) -> None:
+        """Closes the connection, upon which an engine ends its work on the request."""
+        self._sink = None
+        self.is_reusable = False
+        self._transport.abort()
+
+    def _take_parts(self) -> bytes:
+        data = b"".join(self._parts)
+        self._parts.clear()
+        return data
+
+    # -- what the loop and the parser call
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+
+    def data_received(self, data: bytes) -> None:
+        if self.has_ended or self._parser is None:
+            self.abort()  # nobody has asked for it, so it would become a part of the next client's answer
+            return
+        try:
+            self._parser.feed_data(data)
+        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+            self.abort()
+        if self._sink is not None and self._parts:
+            self._sink(self._take_parts())
+
+    def on_message_begin(self) -> None:
+        if self.has_ended:
+            raise ConnectionError("a second answer")  # the parser raises its own error for it
+
+    def on_header(self, name: bytes, value: bytes) -> None:
+        self.headers.append((name.decode("latin-1"), value.decode(errors="replace")))
+
+    def on_headers_complete(self) -> None:
+        assert self._parser is not None
+        status = self._parser.get_status_code()
+        if status < 200:
+            self.headers = []
+            return
+        self.status = status
+        self.wake()
+
+    def on_message_complete(self) -> None:
+        assert self._parser is not None
+        if not self.status:
+            return  # it was an interim answer
+        self.is_complete = self.has_ended = True
+        # An engine that answers before it has read the request would take the rest for the next.
+        self.is_reusable = self._parser.should_keep_alive() and not self._transport.get_write_buffer_size()
+        self.wake()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        ends_by_closing = _FRAMING_HEADERS.isdisjoint(name.lower() for name, _ in self.headers)
+        self.is_complete |= exc is None and bool(self.status) and ends_by_closing
+        self.has_ended = True
+        self.is_reusable = False
+        self._parser = None  # it refers to this link, and the collector of cycles runs seldom
+        self.wake()
+
+
+class Links:
+    """The connections to one address."""
+
+    def __init__(self, url: str) -> None:
+        address = URL(url)
+        self.host = address.host or ""
+        self._port = address.port or 0
+        self._uses_tls = address.scheme == "https"
+        self._host_line = b"Host: %b\r\n" % address.raw_authority.encode()
+        self._idle: list[Link] = []  # the newest is last
+
+    async def send(self, method: bytes, target: bytes, header_lines: bytes, body: Sequence[Text]) -> Link:
+        """Returns the link, which the caller must give back. Raises ``UnreachableError`` or ``RefusalError``."""
+        link = self._take_idle() or await self._connect()
+        length_line = b"Content-Length: %d\r\n" % sum(map(len, body)) if body else b""
+        head = b"%b %b HTTP/1.1\r\n%b%b%b\r\n" % (method, target, self._host_line, length_line, header_lines)
+        link.send(head, body)
+        return link
+
+    def give_back(self, link: Link) -> None:
+        if link.is_reusable:
+            link.release()
+            self._idle.append(link)
+        else:
+            link.abort()
+
+    def close_idle(self, older_than_seconds: float = IDLE_SECONDS) -> None:
+        limit_seconds = time.monotonic() - older_than_seconds
+        while self._idle and self._idle[0].idle_since_seconds <= limit_seconds:
+            self._idle.pop(0).abort()
+
+    def _take_idle(self) -> Link | None:
+        self.close_idle()
+        while self._idle:
+            link = self._idle.pop()
+            if link.is_reusable:
+                return link
+        return None
+
+    async def _connect(self) -> Link:
+        loop = asyncio.get_running_loop()
+        try:
+            async with asyncio.timeout(CONNECT_SECONDS):
+                transport, link = await loop.create_connection(
+                    Link, self.host, self._port, ssl=self._uses_tls or None
+                )
+        except OSError as error:
+            if error.errno in {errno.EMFILE, errno.ENFILE}:
+                raise refuse_for_descriptors() from None
+            raise UnreachableError from None
+        if transport.is_closing():
+            raise UnreachableError
+        for option in _SOCKET_OPTIONS:
+            transport.get_extra_info("socket").setsockopt(*option)
+        return link
+
+
+def refuse_for_descriptors() -> RefusalError:
+    return RefusalError(429, "too_many_connections", "the gateway is at its limit of open files")
