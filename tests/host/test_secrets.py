@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import secrets
+import shutil
 import subprocess
 import tarfile
 from pathlib import Path
@@ -13,6 +14,7 @@ from tests.host import search_as_stranger
 from tests.host.engine_image import PYTHON
 from tests.host.npu_host import META, MODEL, POOL, engine
 from tests.host.search_as_stranger import DOCKER_CALLS
+from tests.support.installed import debs
 from tests.support.packages import released
 
 PLANT_NAMES = (
@@ -67,6 +69,10 @@ api_key_file = "/etc/kvtierd/gateway.key"
 
 def boot_with_gateway(boot, dist):
     host = boot(dist=dist)
+    (gateway,) = debs(dist, ("kvtierd-gateway_",))
+    host.run(
+        "dpkg", "--force-unsafe-io", "--install", f"/mnt/{Path(shutil.copy(gateway, host.guest.shared)).name}"
+    )
     host.install_engine_on_host()
     host.write(str(DOCKER_CALLS), "")
     host.write(
