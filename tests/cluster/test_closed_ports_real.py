@@ -105,16 +105,7 @@ def test_strangers_reach_only_the_ports_that_ask_for_a_key_or_hold_no_secret(net
         for node, peer in ((a, b), (b, a)):
             reached = scan(network, node, peer)
             assert reached["host"] == reached["peer's account"] == from_outside
-            inner_ports = {port for port in reached["account"] if isinstance(port, int)}
-            assert reached["account"] - inner_ports == {
-                "gateway",
-                "gateway's metrics",
-                "status page",
-                "peers",
-            }
-            # SMG, its metrics, and the relay's proxy for it
-            statuses = [http_status(node, port, "POST", "/v1/completions") for port in inner_ports]
-            assert sorted(statuses) == [401, 404, 407]
+            assert reached["account"] == {"gateway", "gateway's metrics", "status page", "peers"}
             assert gateway_status(node, {}) == 401
             assert gateway_status(node, {"Authorization": f"Bearer {KEY}"}) == 200
             assert reaches(network, node.number, 0, "127.0.0.1", node.engine_port)

@@ -90,6 +90,8 @@ class Engine:
         await send({"choices": [{"text": self.token}]})
         if self.mode == "hold":
             await self.mode_changed.wait()
+        if self.mode in {"cut", "error"}:
+            await asyncio.sleep(0.3)  # the gateway asks again for what fails before its client has a token
         if self.mode == "cut":
             request.transport.close()
             return response

@@ -4,13 +4,14 @@ import contextlib
 import json
 import threading
 
+import psutil
 import pytest
 
 from kvtierd.cli import main
 from kvtierd.errors import KvtierError
 from kvtierd.tools.load.stream import complete
 from tests.support.cluster_lab import ENGINE
-from tests.support.gateway_lab import GatewayNode
+from tests.support.gateway_lab import GATEWAY, GatewayNode
 
 WAIT = [
     "--wait",
@@ -83,11 +84,10 @@ def test_a_gateway_that_fails_to_restart_or_is_left_to_nobody_is_taken_back_befo
             )
         node.settings.write_text(good)
 
-        # It passes the check that SMG is installed, and then does not run the launcher.
-        (python := node.directory / "python").write_text('#!/bin/sh\ncase "$*" in *run_smg*) exit 1;; esac\n')
-        python.chmod(0o755)
+        # With so small a stack, no new server of the launcher starts.
+        psutil.Process(node.pid(GATEWAY)).rlimit(psutil.RLIMIT_STACK, (8192, psutil.RLIM_INFINITY))
         mistakes = [
-            ({"python": str(python)}, "keeps its old settings"),
+            ({"policy": "round_robin"}, "keeps its old settings"),
             ({"nodes": ["other"]}, "was removed"),
         ]
         for gateway, why in mistakes:

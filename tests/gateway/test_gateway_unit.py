@@ -1,10 +1,9 @@
-"""The gateway as a unit of a real daemon, with the real SMG: restarts and faults."""
+"""The gateway as a unit of a real daemon: restarts and faults."""
 
 from __future__ import annotations
 
 import signal
 import socket
-import venv
 
 import psutil
 import pytest
@@ -14,6 +13,8 @@ from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import Load, ask, errors, reference_texts
 from tests.support.gateway_lab import GATEWAY, GatewayNode
 from tests.support.waiting import wait_until
+
+KEY = "a-key-1-" * 4
 
 
 @pytest.fixture(scope="module")
@@ -88,26 +89,22 @@ def test_a_new_port_stops_and_starts_it(node) -> None:
     assert node.unit(GATEWAY).pid != before.pid
 
 
-def test_without_the_package_the_old_server_stays_and_a_start_fails_for_good(node, tmp_path) -> None:
-    venv.create(tmp_path, symlinks=True)
-    bare_python = tmp_path / "bin" / "python"
-    node.configure({"gateway": {"python": bare_python}})
-    assert "cannot import SMG" in node.kvtierctl("apply", "--yes").stderr
-
-    # As if the package were removed between apply's check and the start.
-    python = tmp_path / "python"
-    python.write_text(f'#!/bin/sh\n[ "$2" = "import smg.router" ] || exec {bare_python} "$@"\n')
-    python.chmod(0o755)
-    node.configure({"gateway": {"python": python}})
+def test_with_a_bad_key_file_the_old_server_stays_and_a_start_fails_for_good(node, tmp_path) -> None:
+    (key_file := tmp_path / "gateway.key").write_text(KEY)
+    key_file.chmod(0o600)
+    before = node.unit(GATEWAY)
+    node.configure({"gateway": {"api_key_file": str(key_file)}})
     kvtierctl(node, "apply", "--yes")
-    wait_until(lambda: "pip install smg" in node.unit(GATEWAY).reason, 60, "the failure is shown")
-    assert (node.unit(GATEWAY).state, node.unit(GATEWAY).stale) == ("degraded", True)
-    assert not ask(node.url, "hello").error
+    wait_until(lambda: ask(node.url, "hello").status == 401, 60, "the new server")
 
-    psutil.Process(node.unit(GATEWAY).pid).kill()
+    key_file.write_text("")
+    assert "gateway.key" in node.kvtierctl("restart", "gateway").stderr
+    assert not ask(node.url, "hello", headers={"Authorization": f"Bearer {KEY}"}).error
+
+    psutil.Process(before.pid).kill()
     wait_until(lambda: node.unit(GATEWAY).state == "failed", 60, "the start fails")
-    assert "pip install smg" in node.unit(GATEWAY).reason
+    assert "gateway.key" in node.unit(GATEWAY).reason
 
-    node.configure({"gateway": {"python": None}})
+    node.configure({"gateway": {"api_key_file": None}})
     kvtierctl(node, "apply", "--yes")
     wait_until(lambda: node.unit(GATEWAY).state == "ready", 60, "the gateway starts")

@@ -58,8 +58,8 @@ def test_an_aborted_drain_goes_back_in_and_a_frozen_gateway_blocks_no_stop() -> 
         node.start_daemon()
         wait_until(lambda: node.pid("kvtier-engine-ref") not in {0, pid}, 30, "the next daemon restarts ref")
         wait_until(lambda: states(node) == {"ref": "in"}, 30, "ref is in")
-        for smg in psutil.Process(node.pid(GATEWAY)).children():
-            smg.suspend()  # the supervisor kills it later
+        for relay in psutil.Process(node.pid(GATEWAY)).children():
+            relay.suspend()  # the supervisor kills it later
         kvtierctl(node, "stop", "ref")
         assert "gateway.unconfirmed" in [event.kind for event in node.client.events(last=1000)]
 

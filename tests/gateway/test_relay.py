@@ -1,4 +1,4 @@
-"""The relay with the real SMG, in front of engines that record what they get."""
+"""The relay, in front of engines that record what they get."""
 
 import contextlib
 import json
@@ -60,8 +60,9 @@ def test_request_and_answer_pass_byte_for_byte(keyed, route):
     if route in FORM_ROUTES:
         body = b'--b\r\nContent-Disposition: form-data; name="model"\r\n\r\nm\r\n--b--\r\n'
     take_requests(keyed)
+    own = {"X_Own": "kept", "Content_Type": "multipart/form-data; boundary=b"}
 
-    status, _, answer = keyed.request("POST", f"{route}?a=%2F", body, X_Api_Key=SEARCH, X_Own="kept")
+    status, _, answer = keyed.request("POST", f"{route}?a=%2F", body, X_Api_Key=SEARCH, **own)
 
     ((path, headers, got),) = take_requests(keyed)
     assert (path, got, headers["X-Own"], headers["X-Api-Key"]) == (f"{route}?a=%2F", body, "kept", None)
@@ -213,22 +214,6 @@ def test_a_restart_waits_for_a_model_whose_engine_answers_slowly_but_not_for_a_d
         assert gateway.send(model="slow", prompt="hi") == 200
 
 
-def test_a_handover_adds_only_its_own_fields(gateway):
-    prefill, first = gateway.add_engine("p", role="prefill", handover="transfer-params")
-    decode, second = gateway.add_engine("d", role="decode", handover="transfer-params")
-    gateway.write(DRIVER.render_workers([first, second]))
-    gateway.start(disaggregated=True)
-    asked = {"model": "m", "input": "hi", "stream": True, "cache_salt": "a"}
-
-    assert (gateway.send("/v1/responses", **asked), gateway.send("/tokenize", model="m")) == (200, 200)
-
-    handover = {"do_remote_decode": True, "do_remote_prefill": False}
-    assert prefill.bodies == [
-        asked | {"stream": False, "max_output_tokens": 1, "kv_transfer_params": handover}
-    ]
-    assert decode.bodies == [asked | {"kv_transfer_params": {"from": "prefill"}}, {"model": "m"}]
-
-
 def test_dialogues_stay_with_the_engine_that_has_their_prefix(gateway):
     other, worker = gateway.add_engine("second")
     gateway.write(DRIVER.render_workers([gateway.worker, worker]))
@@ -243,3 +228,81 @@ def test_dialogues_stay_with_the_engine_that_has_their_prefix(gateway):
     topics = [{body["messages"][0]["content"][0] for body in each.bodies} for each in (gateway.engine, other)]
     assert all(topics)
     assert topics[0].isdisjoint(topics[1])
+
+
+def test_new_prompts_take_turns_and_a_short_one_that_comes_again_finds_its_engine(gateway):
+    engines = gateway.start_with(3)
+    for prompt in [*"abcdef", *"fedcbaab"]:
+        assert gateway.status(prompt) == 200
+    assert sorted("".join(sorted({body["prompt"] for body in each.bodies})) for each in engines) == [
+        "ad",
+        "be",
+        "cf",
+    ]
+
+
+def test_short_prompts_do_not_wait_behind_a_long_one(gateway):
+    engines = gateway.start_with(3)
+    connection = gateway.stack.enter_context(contextlib.closing(gateway.connect()))
+    connection.request("POST", "/v1/completions", json.dumps({"tools": "x " * 200_000, "prompt": "slow"}))
+    (busy,) = wait_until(lambda: [engine for engine in engines if engine.bodies])
+    assert [gateway.status(f"short {number}") for number in range(12)] == [200] * 12
+    assert len(busy.bodies) == 1
+
+
+def test_a_billing_line_moves_no_session_and_reaches_no_engine(gateway):
+    engines = gateway.start_with(4)
+    for turn in range(5):
+        for topic in "abc":
+            line = f"x-anthropic-billing-header: cc_version=2.1.0; cch={topic}{turn};"
+            system = [{"type": "text", "text": text} for text in (line, f"{topic} " * 2000)]
+            assert gateway.send("/v1/messages", model="m", system=system, messages=[{}] * turn) == 200
+    assert sorted(len(engine.bodies) for engine in engines) == [0, 5, 5, 5]
+    assert {len(body["system"]) for engine in engines for body in engine.bodies} == {1}
+
+
+def test_long_headers_pass(keyed):
+    take_requests(keyed)
+    assert post(keyed, headers={"Cookie": "c" * 30_000}, model="m")[0] == 200
+    assert [len(headers["Cookie"]) for _, headers, _ in take_requests(keyed)] == [30_000]
+
+
+def test_a_client_of_http_1_0_gets_a_stream_without_chunks(gateway):
+    gateway.start()
+    with socket.create_connection(("127.0.0.1", gateway.port), timeout=60) as client:
+        client.sendall(b"POST /v1/completions HTTP/1.0\r\nContent-Length: 2\r\n\r\n{}")
+        _, _, body = client.makefile("rb").read().partition(b"\r\n\r\n")
+    assert body == b'data: {"choices":[{"text":"a"}]}\n\n' + END
+
+
+PAGE = {"Origin": "https://chat.example"}
+PREFLIGHT = PAGE | {
+    "Access_Control_Request_Method": "POST",
+    "Access_Control_Request_Headers": "authorization",
+}
+
+
+def test_a_page_in_a_browser_can_use_a_gateway_with_keys(keyed):
+    answers = [
+        keyed.request("OPTIONS", "/v1/chat/completions", **PREFLIGHT),
+        keyed.request("GET", "/v1/models", X_Api_Key=CHAT, **PAGE),
+        post(keyed, headers=PAGE, model="m"),
+        post(keyed, headers=PAGE, key="wrong", model="m"),
+    ]
+    allowed = [(status, headers.get_all("Access-Control-Allow-Origin")) for status, headers, _ in answers]
+    assert allowed == [(status, ["*"]) for status in (204, 200, 200, 401)]
+    assert answers[0][1]["Access-Control-Allow-Headers"] == "authorization"
+
+
+def test_no_foreign_page_can_use_a_gateway_without_keys(gateway):
+    gateway.start()
+    path = "/v1/completions"
+    status, _, why = gateway.request("OPTIONS", path, **PREFLIGHT)
+    assert (status, b"api_key_file" in why) == (403, True)
+    # A browser sends this without a preflight.
+    assert gateway.request("POST", path, b"{}", Content_Type="text/plain", **PAGE)[0] == 403
+    assert gateway.engine.requests == []
+
+    gateway.engine.scripts.append([b"HTTP/1.0 200 OK\r\nAccess-Control-Allow-Origin: *\r\n\r\n{}"])
+    status, headers, _ = gateway.request("POST", path, b"{}", Content_Type="application/json", **PAGE)
+    assert (status, headers["Access-Control-Allow-Origin"]) == (200, None)

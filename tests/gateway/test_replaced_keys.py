@@ -130,11 +130,11 @@ def test_apply_brings_a_replaced_key_and_no_rollback_restores_the_old_one(node, 
     assert statuses(node.url, OLD, new) == [401, 200]
     assert (key_notes(node), node.pid("engine-ref")) == ([], engine_pid)
 
-    smg = relay_process(node)
+    relay = relay_process(node)
     key_file.write_bytes(f"{new}\r\n".encode())
     assert key_notes(node) == []
     assert "verdict: unchanged" in kvtierctl(node, *APPLY)
-    assert relay_process(node) == smg
+    assert relay_process(node) == relay
 
     node.configure({"gateway": {"policy": "round_robin"}})
     kvtierctl(node, *APPLY)
@@ -156,13 +156,13 @@ def test_a_bad_verdict_does_not_return_to_the_earlier_key_file(node, key_file):
 
 
 def test_an_empty_key_leaves_the_gateway_alone_and_a_mended_one_starts_it_again(node, key_file):
-    smg = relay_process(node)
+    relay = relay_process(node)
     key_file.write_text("")
     refused = node.kvtierctl(*APPLY)
     assert (refused.returncode, refused.stderr) == (1, Mentions(f"{key_file} is empty"))
-    assert (relay_process(node), statuses(node.url, OLD), len(key_notes(node))) == (smg, [200], 1)
+    assert (relay_process(node), statuses(node.url, OLD), len(key_notes(node))) == (relay, [200], 1)
 
-    smg.kill()
+    relay.kill()
     wait_until(lambda: node.unit(GATEWAY).state == "failed", what=node.describe)
     key_file.write_text(NEW)
     kvtierctl(node, *APPLY)
@@ -187,7 +187,7 @@ def test_apply_brings_a_certificate_once_it_matches_its_key(node):
 
 
 def test_the_next_daemon_knows_the_key_and_one_without_its_record_restarts_nothing(node, key_file):
-    smg = relay_process(node)
+    relay = relay_process(node)
 
     def restart_daemon():
         node.start_daemon()
@@ -201,7 +201,7 @@ def test_the_next_daemon_knows_the_key_and_one_without_its_record_restarts_nothi
     node.stop_daemon()
     key_file.write_text(NEW)
     restart_daemon()
-    assert (relay_process(node), len(key_notes(node))) == (smg, 1)
+    assert (relay_process(node), len(key_notes(node))) == (relay, 1)
     kvtierctl(node, *APPLY)
     assert statuses(node.url, OLD, NEW) == [401, 200]
 

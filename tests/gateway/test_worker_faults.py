@@ -1,4 +1,4 @@
-"""What clients see through the real SMG when an engine misbehaves, the list changes, or they are many."""
+"""What clients see through the gateway when an engine misbehaves, the list changes, or they are many."""
 
 from __future__ import annotations
 
@@ -65,11 +65,18 @@ def node() -> Iterator[FaultyNode]:
         yield started
 
 
+def failed_requests(node: FaultyNode) -> dict[str, int]:
+    return {each.status: each.requests for row in node.status().models for each in row.failures}
+
+
 def test_broken_streams_reach_the_client_as_errors_and_a_503_is_retried(node: FaultyNode) -> None:
     for mode, error in (("error", "error event: out of memory"), ("cut", "error event")):
         node.set_mode(mode, "ref")
         answers = [ask(node.url, "hello") for _ in range(4)]
         assert [(a.status, error in a.error) for a in answers if a.error] == [(200, True)] * 2, answers
+        node.set_mode("ok")
+        assert {node.served_by(ask(node.url, "hello")) for _ in range(2)} == {"ref", "ref2"}
+    wait_until(lambda: failed_requests(node) == {"5xx": 4}, 30, node.describe)
 
     node.set_mode("503", "ref")
     assert {node.served_by(ask(node.url, "hello")) for _ in range(6)} == {"ref2"}
@@ -124,8 +131,7 @@ def test_streams_survive_a_change_of_the_list(node: FaultyNode) -> None:
         drain = threads.submit(kvtierctl, node, "drain", "ref")
         wait_for_workers(node, 1)
         node.set_mode("ok", "ref2")
-        # Longer than SMG keeps a removed worker, so that the stream outlives the worker's entry.
-        assert not wait([drain], timeout=8).done
+        assert not wait([drain], timeout=2).done
         assert {node.served_by(ask(node.url, "hello")) for _ in range(4)} == {"ref2"}
         node.set_mode("ok", "ref")
         assert {node.served_by(future.result()) for future in held} == {"ref", "ref2"}
@@ -161,15 +167,14 @@ def test_a_thousand_streams_at_once(record_property: Callable[[str, object], Non
             answers = threads.submit(asyncio.run, crowd())
             try:
                 wait_until(lambda: node.running() == 1000, 30, "all streams are open")
-                relay = relay_process(node)
-                resident_bytes = sum(each.memory_info().rss for each in (relay, *relay.children()))
+                resident_bytes = relay_process(node).memory_info().rss
             finally:
                 node.set_mode("ok")
             failed = errors(answers.result())
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
     record_property(
-        "1,000 open streams", f"{len(failed)} failed, relay and SMG {resident_bytes >> 20} MiB resident"
+        "1,000 open streams", f"{len(failed)} failed, the relay {resident_bytes >> 20} MiB resident"
     )
     assert failed == []
 

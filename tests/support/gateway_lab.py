@@ -1,4 +1,4 @@
-"""A real daemon with the real SMG in front of its engines."""
+"""A real daemon with the gateway in front of its engines."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def wait_for_workers(node: RealNode, count: int, idle_seconds: float = 60) -> No
 
 
 def relay_process(node: RealNode) -> psutil.Process:
-    """The unit's own process is the launcher; the relay, with which its SMG ends, is its newest child."""
+    """The unit's own process is the launcher; the relay is its newest child."""
     launcher = next(unit.pid for unit in node.status().units if unit.id == GATEWAY)
     return max(psutil.Process(launcher).children(), key=psutil.Process.create_time)
 

@@ -1,4 +1,4 @@
-"""The real SMG as the driver launches it, without a daemon. The worker is a mock whose streams the test can hold."""
+"""The real gateway as the driver launches it, without a daemon. The worker is a mock whose streams the test can hold."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import http.server
 import json
 import os
 import signal
+import socketserver
 import sys
 import threading
 import time
@@ -34,6 +35,29 @@ END = b'data: {"choices":[{"text":"b","finish_reason":"stop"}]}\n\ndata: [DONE]\
 WHOLE = b'{"kv_transfer_params": {"from": "prefill"},  "own": 1.10}'
 
 
+def whole(body, status=200):
+    """Returns a script for ``engine.scripts``, whose first is the answer to the next request."""
+    return [
+        b"HTTP/1.0 %d X\r\nContent-Type: application/json\r\n\r\n%b" % (status, json.dumps(body).encode())
+    ]
+
+
+def events(*pieces, is_complete=True):
+    """Returns the script of a stream. A piece that is not bytes becomes an event."""
+    head = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\nConnection: close\r\n\r\n"
+    texts = [each if isinstance(each, bytes) else f"data: {json.dumps(each)}\n\n".encode() for each in pieces]
+    return [head, *(b"%x\r\n%b\r\n" % (len(text), text) for text in texts), b"0\r\n\r\n" * is_complete]
+
+
+class EngineServer(http.server.ThreadingHTTPServer):
+    request_queue_size = 1024
+
+    def server_bind(self) -> None:
+        """Without the lookup of the host's name."""
+        socketserver.TCPServer.server_bind(self)
+        self.server_port = self.server_address[1]
+
+
 class Engine(http.server.BaseHTTPRequestHandler):
     def log_message(self, *_) -> None:
         pass
@@ -56,6 +80,11 @@ class Engine(http.server.BaseHTTPRequestHandler):
         body = json.loads(raw) if raw.startswith(b"{") else {}
         self.server.keys.append(self.headers["Authorization"])
         self.server.bodies.append(body)
+        if self.server.scripts:
+            for piece in self.server.scripts.pop(0):
+                self.wfile.write(piece)
+                time.sleep(0.05)
+            return
         if body.get("prompt") == "crash":
             return
         if status := body.get("answer_with") or ("do_remote_decode" in str(body) and 200):
@@ -72,6 +101,8 @@ class Engine(http.server.BaseHTTPRequestHandler):
             self.send_header("Content-Length", "1000")
         self.end_headers()
         self.wfile.write(b'data: {"choices":[{"text":"a"}]}\n\n')
+        if body.get("prompt") == "break":
+            return
         if body.get("prompt") == "hold":
             self.server.release.wait(100)
         self.wfile.write(END)
@@ -89,14 +120,14 @@ class Gateway:
         """Writes what the daemon tells the relay."""
         write_atomic(facts_path(f"{self.root}/workers.json"), RelayFacts(**facts).encode(), mode=0o600)
 
-    def add_engine(self, name: str, **fields):
-        engine = self.stack.enter_context(http.server.ThreadingHTTPServer(("127.0.0.1", 0), Engine))
+    def add_engine(self, name: str, host: str = "127.0.0.1", **fields):
+        engine = self.stack.enter_context(EngineServer((host, 0), Engine))
         engine.keys, engine.bodies, engine.release = [], [], threading.Event()
-        engine.health_seconds, engine.pages, engine.requests = 0, {}, []
+        engine.health_seconds, engine.pages, engine.requests, engine.scripts = 0, {}, [], []
         threading.Thread(target=engine.serve_forever, args=(0.02,), daemon=True).start()
         self.stack.callback(engine.shutdown)
         self.stack.callback(engine.release.set)
-        return engine, Worker(id=name, url=f"http://127.0.0.1:{engine.server_port}", **fields)
+        return engine, Worker(id=name, url=f"http://{host}:{engine.server_port}", **fields)
 
     def new_key(self, name: str) -> str:
         key = new_secret()
@@ -106,7 +137,7 @@ class Gateway:
     def write(self, text: str) -> None:
         write_atomic(str(self.root / "workers.json"), text.encode(), mode=0o644)
 
-    def start(self, *, disaggregated: bool = False, aliases=None, **settings) -> None:
+    def start(self, *, disaggregated: bool = False, aliases=None, prefix=(), **settings) -> None:
         self.port, metrics_port = free_ports(2)
         context = GatewayContext(
             settings=GatewaySettings(port=self.port, **settings), python=sys.executable, metrics_port=metrics_port,
@@ -121,10 +152,23 @@ class Gateway:
             metrics_url=f"http://127.0.0.1:{metrics_port}/metrics", workers_call=launch.workers_call,
         )  # fmt: skip
         with (self.root / "log").open("w") as log:
-            self.process = psutil.Popen(launch.argv, env={}, stdout=log, stderr=log, start_new_session=True)
+            self.process = psutil.Popen(
+                [*prefix, *launch.argv], env={}, stdout=log, stderr=log, start_new_session=True
+            )
         self.stack.callback(self.process.communicate)
         self.stack.callback(os.killpg, self.process.pid, signal.SIGKILL)
         wait_until(lambda: self.workers() is not None, 30, lambda: f"the gateway answers:\n{self.log()}")
+
+    def start_with(self, count: int, **settings) -> list:
+        """Starts it in front of so many engines, and returns those."""
+        engines = [(self.engine, self.worker), *(self.add_engine(f"e{number}") for number in range(1, count))]
+        self.write(DRIVER.render_workers([worker for _, worker in engines]))
+        self.start(**settings)
+        assert len(self.workers()) == count
+        return [engine for engine, _ in engines]
+
+    def observe(self):
+        return asyncio.run(client.scrape_gateway(self.plan, DRIVER))
 
     def workers(self) -> set[str] | None:
         with contextlib.suppress(client.GatewayError):

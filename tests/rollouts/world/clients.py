@@ -52,7 +52,7 @@ class Clients:
                 yield engine[0], lambda name, run=run: _ask_engine(run, name)
 
     def _ask_gateway(self, name, tick):
-        """Routes as SMG does: by the names that the listed workers serve."""
+        """Routes as the gateway does: by the names that the listed workers serve."""
         gateway = next((run for run in self._world.master.backend.running("gateway") if run.listens), None)
         if gateway is None:
             return NO_CONNECTION
@@ -102,7 +102,7 @@ def listed_workers(gateway):
 
 
 def start_counting(gateway):
-    """Begins a new process of SMG, which reads its options."""
+    """Begins a new relay, which reads its options."""
     options = json.loads(gateway.host.read_file(gateway.spec.argv[-1]))
     gateway.asks_for_key = bool(options["api_key_file"])
     gateway.model_responses.clear()

@@ -38,7 +38,7 @@ async def _answer_as_engine(run, path):
 
 
 def _answer_as_gateway(run, path):
-    """Answers as SMG does. It routes to each listed worker that listens."""
+    """Answers as the relay does. It routes to each listed worker that listens."""
     if path == "/metrics":
         return gateway_metrics(run)
     if path != "/workers":

@@ -1,4 +1,4 @@
-"""Reading SMG's list of workers."""
+"""Reading the gateway's list of workers."""
 
 import json
 
@@ -8,23 +8,9 @@ from kvtierd.gateway.driver import RelayDriver
 from kvtierd.gateway.ranks import count_in_flight_by_engine
 
 
-def test_a_worker_cannot_hide_behind_the_labels_of_another():
-    driver = RelayDriver()
-    entry = {"labels": {"smg.ai/discovery-id": "a/one"}, "url": "http://10.0.0.1:8000"}
-    listed = [
-        {**entry, "id": "1", "status": "ready"},
-        {**entry, "id": "2/3", "status": "ready", "url": "http://10.0.0.9:8000"},
-    ]
-    states = driver.read_workers(json.dumps({"workers": listed}).encode())
-    assert {name: (state.url, state.removal.path) for name, state in states.items()} == {
-        "a/one": ("http://10.0.0.1:8000", "/workers/1"),
-        "2/3": ("http://10.0.0.9:8000", "/workers/2%2F3"),
-    }
-
-
 @pytest.mark.parametrize("body", [b"[]", b"{}", b'{"workers": [{"url": "http://h:1", "status": "ready"}]}'])
 def test_another_shape_is_a_value_error(body):
-    with pytest.raises(ValueError, match="not SMG's list"):
+    with pytest.raises(ValueError, match="not the gateway's list"):
         RelayDriver().read_workers(body)
 
 

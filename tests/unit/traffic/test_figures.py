@@ -18,7 +18,7 @@ from kvtierd.traffic.figures import add_outage, model_rows, problem_of
 from kvtierd.traffic.gateway_source import GatewayTraffic, ModelEngines
 
 # 4 good requests, 3 too long ones, 11 without an engine, and 14 that named no served model.
-SMG = """smg_http_responses_total{path="/v1/completions",status_code="400",error_code="invalid_json",model=""} 1
+METRICS = """smg_http_responses_total{path="/v1/completions",status_code="400",error_code="invalid_json",model=""} 1
 smg_http_responses_total{path="/v1/completions",status_code="404",error_code="model_not_found",model=""} 5
 smg_http_responses_total{path="/v1/completions",status_code="401",error_code="invalid_api_key",model=""} 7
 smg_http_responses_total{path="other",status_code="404",error_code="route_not_found",model=""} 1
@@ -34,12 +34,14 @@ smg_http_responses_total{path="/v1/completions",status_code="413",error_code="bo
 
 
 def test_the_only_model_has_all_failures_but_those_of_made_up_names():
-    rows = responses_by_model(GatewayObservation(), RelayDriver().observe(SMG + OWN_REFUSALS), ["chat"])
+    rows = responses_by_model(GatewayObservation(), RelayDriver().observe(METRICS + OWN_REFUSALS), ["chat"])
     assert rows == {"chat": {"served": 4, "400": 4, "401": 7, "4xx": 2, "429": 20, "5xx": 11}, "": {"404": 6}}
 
 
 def test_several_models_have_their_own_responses_and_share_one_row_for_the_gateways_refusals():
-    rows = responses_by_model(GatewayObservation(), RelayDriver().observe(SMG + OWN_REFUSALS), ["idle", "chat"])
+    rows = responses_by_model(
+        GatewayObservation(), RelayDriver().observe(METRICS + OWN_REFUSALS), ["idle", "chat"]
+    )
     assert rows == {
         "chat": {"served": 4, "400": 3, "5xx": 11},
         "idle": {},

@@ -1,0 +1,101 @@
+"""The rule that chooses an engine."""
+
+import collections
+import random
+
+import pytest
+
+from kvtierd.gateway.relay.choice import TOKEN_BYTES, Cache, Chooser, Lane, hash_blocks
+
+
+def text(tokens, seed):
+    return random.Random(seed).randbytes(tokens * TOKEN_BYTES)
+
+
+def prompt(*texts, weights="m"):
+    return hash_blocks(weights, [b"".join(texts)])
+
+
+class Lab:
+    def __init__(self, count, policy="cache_aware", **fields):
+        self.lanes = [Lane(**fields) for _ in range(count)]
+        self.chooser = Chooser(policy)
+        self.chooser.size_pool(self.lanes)
+
+    def begin(self, blocks, at=None):
+        lane = self.chooser.choose(self.lanes, blocks) if at is None else self.lanes[at]
+        self.ticket = self.chooser.assign(lane, blocks)
+        return self.lanes.index(lane)
+
+    def serve(self, blocks, at=None):
+        number = self.begin(blocks, at)
+        self.ticket.close()
+        return number
+
+
+@pytest.mark.parametrize("policy", ["cache_aware", "round_robin", "least_load"])
+def test_equal_lanes_take_turns(policy):
+    lab = Lab(3, policy)
+    assert [lab.serve(prompt(text(700, seed))) for seed in range(6)] == [0, 1, 2, 0, 1, 2]
+
+
+@pytest.mark.parametrize("tokens", [2, 100, 5000])
+def test_a_prompt_that_comes_again_finds_its_lane_even_below_the_unit_of_hits(tokens):
+    lab = Lab(3, hit_unit_tokens=128, has_pool=True)
+    assert [lab.serve(prompt(text(tokens, seed))) for seed in (1, 2, 2, 1)] == [0, 1, 1, 0]
+
+
+def test_a_prefix_below_the_unit_of_hits_draws_nothing():
+    for unit, lanes in ((1, [0, 0]), (1024, [0, 1])):
+        lab = Lab(2, hit_unit_tokens=unit)
+        assert [lab.serve(prompt(text(600, 0), text(900, seed))) for seed in (1, 2)] == lanes
+
+
+def test_another_adapter_has_no_hit():
+    lab = Lab(2)
+    assert [lab.serve(prompt(text(5000, 0), weights=name)) for name in ("m", "legal", "m")] == [0, 1, 0]
+
+
+@pytest.mark.parametrize(("has_pool", "lane"), [(True, 1), (False, 0)])
+def test_with_a_pool_a_dialogue_leaves_a_busy_lane_sooner(has_pool, lane):
+    lab = Lab(2, has_pool=has_pool)
+    lab.serve(prompt(text(40_000, 0)), at=0)
+    lab.begin(prompt(text(30_000, 1)), at=0)
+    assert lab.serve(prompt(text(40_000, 0), text(500, 2))) == lane
+
+
+def test_work_waits_only_until_the_first_token():
+    lab = Lab(2)
+    lab.begin(prompt(text(100, 0)), at=1)
+    lab.begin(prompt(text(100, 1)), at=1)
+    lab.begin(prompt(text(50_000, 2)), at=0)
+    long_ticket = lab.ticket
+    assert lab.serve(prompt(text(100, 3))) == 1
+    long_ticket.on_first_token()
+    assert lab.serve(prompt(text(100, 4))) == 0
+
+
+@pytest.mark.parametrize("fields", [{}, {"has_pool": True}, {"only_decodes": True}])
+@pytest.mark.parametrize("tokens", [2, 1000])
+def test_many_equal_requests_at_once_spread(fields, tokens):
+    lab = Lab(4, **fields)
+    counts = collections.Counter(lab.begin(prompt(text(tokens, 0))) for _ in range(400))
+    assert max(counts.values()) < 150
+
+
+def test_a_cache_forgets_what_has_not_been_used_since_it_filled():
+    cache = Cache(10_000)
+    kept, lost = prompt(text(2048, 0)), prompt(text(2048, 1))
+    cache.add(lost)
+    for seed in range(2, 20):
+        cache.add(kept)
+        cache.add(prompt(text(2048, seed)))
+    assert (cache.count_known(kept), cache.count_known(lost)) == (len(kept.hashes), 0)
+
+
+def test_a_ticket_that_is_closed_twice_leaves_no_load():
+    lab = Lab(1)
+    lab.serve(prompt(text(100, 0)))
+    lab.ticket.close()
+    (lane,) = lab.lanes
+    assert (lane.backlog_tokens, lane.open_requests, lane.held_tokens) == (0, 0, 0)
