@@ -28,7 +28,7 @@ from kvtierd.gateway.relay.routes import CHAT, parse_request
         b'{"x": NaN, "sampling_params": {"y": NaN, "bootstrap_room": 1}}',
         '{"bootstrap_host": "elsewhere"}'.encode("utf-16"),
     ],
-    ids=lambda body: body[:20].decode(),
+    ids=lambda body: body[:20].decode(errors="ignore").replace("\0", ""),
 )
 def test_what_is_no_request_or_sets_a_handover_is_refused(body):
     with pytest.raises(RefusalError) as raised:
