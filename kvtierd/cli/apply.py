@@ -127,6 +127,7 @@ def apply(
 
     JSON: changed_files, new_units, removed_units, stale_units (restarted now), changed_down_units, cached_blocks ("kept",
     "partly_lost", "lost"), cached_blocks_why, pool_before_bytes, pool_after_bytes, failing_requests,
+    cut_requests (long ones that may be cut off), long_drain_seconds (how long the others may finish),
     changed_settings [{key, old, new}], key_changes, other_engines, halted_restarts,
     deadlocked_restarts [{unit, why}], not_serving, lost_names, notes,
     known_notes (those that the earlier plan had too), dry_run. With --wait also
@@ -531,7 +532,7 @@ def _roll_back(
             _print_applied(reply, cost_lines(way_back.preview))
 
     if wait_limit is None:
-        reply = client.reload(restart_changed=True, retired_names=retired_names)
+        reply = client.reload(restart_changed=True, retired_names=retired_names, is_rollback=True)
         on_applied(reply)
         if not as_json and (
             reply.stale_units or reply.changed_down_units or reply.new_units or reply.removed_units

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from kvtierd.base.wording import merge_engine_notes
-from kvtierd.quantities import format_size
+from kvtierd.quantities import format_duration, format_size
 
 if TYPE_CHECKING:
     from kvtierd.control.v1 import control_pb2 as pb
@@ -46,7 +46,10 @@ def cost_lines(reply: pb.ReloadReply) -> list[str]:
     rows["keys"] = reply.key_changes
     rows["cached blocks"] = [_describe_cached_blocks(reply)]
     rows["other engines"] = reply.other_engines
-    rows["failed requests"] = reply.failing_requests or [_describe_request_risk(reply)]
+    rows["failed requests"] = _describe_failed_requests(reply)
+    if reply.long_drain_seconds:
+        longest = format_duration(reply.long_drain_seconds)
+        rows["running requests"] = [f"may finish while their engine makes progress, for up to {longest}"]
     rows["names in use"] = [f"{name} LOSES ITS LAST ENGINE" for name in reply.lost_names]
     lines = []
     if reply.changed_settings:
@@ -122,15 +125,24 @@ def _describe_cached_blocks(reply: pb.ReloadReply) -> str:
     return f"{fate}: {reply.cached_blocks_why}" if reply.cached_blocks_why else fate
 
 
+def _describe_failed_requests(reply: pb.ReloadReply) -> list[str]:
+    """Returns the requests that will fail and those that may, or else "none"."""
+    lines = list(reply.failing_requests)
+    if not lines and (risk := _describe_request_risk(reply)):
+        lines.append(risk)
+    lines += [f"POSSIBLE: {sentence}" for sentence in reply.cut_requests]
+    return lines or ["none"]
+
+
 def _describe_request_risk(reply: pb.ReloadReply) -> str:
-    """Returns "POSSIBLE" with a reason, or "none", for a change by which no request has to fail."""
+    """Returns "POSSIBLE" with a reason, or "", for a change by which no request has to fail."""
     if reply.halts:
         return "POSSIBLE if the restart is forced: a change has already failed on another engine"
     if reply.deadlocked_restarts:
         return "POSSIBLE: engines that trade places must be down at the same time"
     if reply.other_engines:
         return "POSSIBLE: fewer engines than usual take over"
-    return "none"
+    return ""
 
 
 def _not_serving_lines(reply: pb.ReloadReply) -> list[str]:

@@ -60,7 +60,7 @@ def status(
     notes; endpoint_mode; role ("master", "follower", "unknown", "" without a cluster), master_why,
     view_age_seconds (since the master confirmed it), paused; started and at (unix seconds); last_decision {rule, what,
     why, age_seconds, outcome}, next_decision {rule, what, why, outcome, in_seconds}, dry_run; pending_restarts;
-    halted_restarts [{unit, why}];
+    halted_restarts and draining_restarts [{unit, why}];
     saves_paused (for some seconds after a broken link);
     relay_processes, relay_failures; planning (no units yet, because the first plan is being made);
     curve {reason, summary, points [{factor, pool_bytes, hit_rate, lower_bound}], measured_hit_rate, sampling_rate, error};

@@ -11,7 +11,7 @@ from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import wait_until
 from kvtierd.emulator.memory import cleanup as cleanup_emulation
 from kvtierd.engines.client import call_engine
-from kvtierd.engines.drain import DrainResult, drain
+from kvtierd.engines.drain import DrainExtension, DrainResult, drain
 from kvtierd.engines.flush import flush_caches
 from kvtierd.engines.multi_host import MultiHostEngines
 from kvtierd.engines.part_runs import OperatorOrder
@@ -74,10 +74,12 @@ class UnitOperations:
             restart.successor = self._node.successors.get(unit_id, "")
         return self._node.queue_restart(restart)
 
-    async def drain(self, unit_id: str, deadline_seconds: float) -> DrainResult:
+    async def drain(
+        self, unit_id: str, deadline_seconds: float, extension: DrainExtension | None = None
+    ) -> DrainResult:
         """Waits until an engine has no requests, or until the deadline.
 
-        Call it inside ``GatewayMembership.withdraw_temporarily``.
+        Call it inside ``GatewayMembership.withdraw_temporarily``. ``extension`` counts only behind a gateway.
 
         Raises:
             UnitError: it is not an engine of the plan.
@@ -88,7 +90,7 @@ class UnitOperations:
                 f"{unit_id} is not an engine: only engines have requests to drain", code="unit.not-engine"
             )
         if self._gateway.is_listed(unit_id):
-            return await self._gateway.drain(unit_id, deadline_seconds)
+            return await self._gateway.drain(unit_id, deadline_seconds, extension)
         return await drain(lambda: self._scraper.observe_now(unit_id), deadline_seconds=deadline_seconds)
 
     async def flush(self, unit_id: str) -> None:

@@ -66,6 +66,7 @@ class NodeState:
     awaits_turn: bool = False
     halted_restarts: Mapping[str, str] = dataclasses.field(default_factory=dict)
     waiting_restarts: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    draining_restarts: Mapping[str, str] = dataclasses.field(default_factory=dict)
     units_with_new_settings: Collection[str] = ()  # of those with a failed start
     hit_proofs: Mapping[str, pb.HitProof] = dataclasses.field(default_factory=dict)
     edit_note: str = ""
@@ -251,6 +252,9 @@ def status_message(state: NodeState) -> pb.StatusReply:
         ],
         waiting_restarts=[
             to_message(pb.WaitingRestart, unit=unit, why=why) for unit, why in state.waiting_restarts.items()
+        ],
+        draining_restarts=[
+            to_message(pb.WaitingRestart, unit=unit, why=why) for unit, why in state.draining_restarts.items()
         ],
         pending_restarts=sorted(state.pending_restarts),
         clients=_client_messages(state.endpoint, views, state.units_by_client_pid),

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Container
+from collections.abc import Callable, Container
 
 import structlog
 
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import BackgroundTasks
 from kvtierd.base.wording import join_names, state_sentence
+from kvtierd.daemon.long_drains import LongDrain
 from kvtierd.daemon.operations import UnitOperations
 from kvtierd.engines.drain import DRAIN_SECONDS
 from kvtierd.errors import KvtierError
@@ -61,7 +62,11 @@ class _QueueLog:
 
 
 class Restarter:
-    """Carries out restarts in the background. It is the only caller of the supervisor's ``request_restart``."""
+    """Carries out restarts in the background. It is the only caller of the supervisor's ``request_restart``.
+
+    Args:
+        why_hurry: See ``LongDrain``.
+    """
 
     def __init__(
         self,
@@ -70,7 +75,9 @@ class Restarter:
         gateway: GatewayMembership,
         operations: UnitOperations,
         scheduler: RestartScheduler,
+        why_hurry: Callable[[str], str | None] = lambda _: None,
     ) -> None:
+        self._why_hurry = why_hurry
         self._scheduler = scheduler
         self._node = node
         self._pool = pool
@@ -85,11 +92,11 @@ class Restarter:
         return blocked_restart_problems(self._node)
 
     def notes(self) -> list[str]:
-        """Returns a line for each waiting restart of the MetaService or the endpoint."""
-        return _waiting_restart_notes(self._node, {META_ID, ENDPOINT_ID})
+        """Returns a line for each waiting restart of the MetaService or the endpoint, and for each long drain."""
+        return [*_waiting_restart_notes(self._node, {META_ID, ENDPOINT_ID}), *_drain_notes(self._node)]
 
     def change_notes(self) -> list[str]:
-        return _waiting_restart_notes(self._node)
+        return [*_waiting_restart_notes(self._node), *_drain_notes(self._node)]
 
     def cancel(self) -> None:
         """Cancels the restarts in progress; engines that are being drained keep running."""
@@ -141,9 +148,7 @@ class Restarter:
             view = node.view(unit)
             started = view is not None and view.started
             if restart.drain and (started or self._gateway.is_listed(unit)):
-                log.debug("restart.draining", unit=unit, deadline_seconds=DRAIN_SECONDS)
-                outcome = await self._operations.drain(unit, DRAIN_SECONDS)
-                node.events.add("info", "engine.drained", f"rolling restart: {outcome.describe()}", unit=unit)
+                await self._drain(restart)
                 if restart.heals:
                     await self._try_flush(restart)
                 if restart.flushed:
@@ -175,6 +180,26 @@ class Restarter:
         except KvtierError as error:
             restart.mark_ended("failed", error.message)
             node.events.add("warning", "engine.restart-failed", error.message, unit=unit)
+
+    async def _drain(self, restart: Restart) -> None:
+        """Waits for the engine's requests, and adds an event that says how that has ended."""
+        node = self._node
+        unit = restart.unit
+        extension = LongDrain(node, self._gateway, restart, self._why_hurry).make_extension()
+        log.debug("restart.draining", unit=unit, deadline_seconds=DRAIN_SECONDS)
+        if extension is not None:
+            extension.on_wait("it leaves the gateway")
+        try:
+            outcome = await self._operations.drain(unit, DRAIN_SECONDS, extension)
+        finally:
+            restart.mark_drained()
+        if extension is not None and restart.state == "dropped":
+            node.events.add(
+                "info", "engine.restart-dropped", f"it is not restarted: {restart.detail}", unit=unit
+            )
+            return
+        text = f"rolling restart: {outcome.describe()}"
+        node.events.add("warning" if outcome.left else "info", "engine.drained", text, unit=unit)
 
     async def _kill_frozen_unit(self, restart: Restart) -> None:
         """Kills a frozen unit, which would ignore a stop. The supervisor starts it again as after a crash.
@@ -245,3 +270,7 @@ def _waiting_restart_notes(node: Node, units: Container[str] | None = None) -> l
     waiting = [r for r in restarts.requests if r.state == "waiting" and r.unit not in among_problems]
     shown = [r for r in waiting if r.detail and (units is None or r.unit in units)]
     return [f"the restart of {r.unit} waits: {r.detail}" for r in shown]
+
+
+def _drain_notes(node: Node) -> list[str]:
+    return [f"the restart of {r.unit} waits: {r.detail}" for r in node.restarts.draining_requests()]

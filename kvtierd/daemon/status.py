@@ -82,6 +82,7 @@ class StatusCollector:
             waiting_restarts={
                 r.unit: r.detail for r in node.restarts.requests if r.state == "waiting" and r.detail
             },
+            draining_restarts={r.unit: r.detail for r in node.restarts.draining_requests()},
             units_with_new_settings={v.id for v in views if v.start_error and self.has_new_settings(v.id)},
             hit_proofs=hit_proof_messages(node, views),
             edit_note=self.settings_watch.note,

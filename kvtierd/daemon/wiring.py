@@ -41,6 +41,7 @@ from kvtierd.daemon.verbs.service import NodeVerbs
 from kvtierd.daemon.verbs.settings_history import SettingsHistoryVerbs
 from kvtierd.daemon.verbs.verdict import VerdictVerbs
 from kvtierd.doctor.gateway_precheck import gateway_refusals, replaced_file_refusals
+from kvtierd.engines.drain import shows_progress
 from kvtierd.engines.guards import GuardWatch
 from kvtierd.engines.identity import IdentityController
 from kvtierd.engines.l3 import L3Control
@@ -225,6 +226,7 @@ class Wiring:
             units_to_retry=self.attempts.units_to_retry,
             preview_moves=self._preview_moves,
             has_gate_turned_off=lambda: pool.has_gate_turned_off,
+            why_drain_is_short=self._why_drain_would_be_short,
         )
         self.restart_record = RestartRecord(node, self.edits.reverted_engines)
         self.storage = StorageWatch(node)
@@ -262,7 +264,9 @@ class Wiring:
             other_reason=self._why_not_restart,
             waiters=self.moves.find_waiters,
         )
-        self.restarter = Restarter(node, pool, gateway, self.operations, self.scheduler)
+        self.restarter = Restarter(
+            node, pool, gateway, self.operations, self.scheduler, self._why_hurry_drain
+        )
 
         policy = PolicyVerbs(node, gateway, lambda: self.controller)
         self.status = status = StatusCollector(
@@ -686,6 +690,20 @@ class Wiring:
         if self.engines.hangs.hang_reason(unit_id):
             return "it is hung"
         return self.multi_host.broken_reason(unit_id) or self.hit_proofs.why_unfit(unit_id)
+
+    def _why_hurry_drain(self, unit_id: str) -> str | None:
+        """Returns why an engine's restart cannot wait for long answers now, else ``None``."""
+        # Also for an engine that is no suspect: it holds the turn, which the healing of the others needs.
+        if self.healer.incidents.open:
+            return "wrong blocks are being removed"
+        return self._why_unfit(unit_id) or None
+
+    def _why_drain_would_be_short(self, unit_id: str) -> str | None:
+        """Returns why a restart that began now would not wait for long answers, as far as the engine's state tells."""
+        sample = self.engines.scraper.samples.get(unit_id)
+        if sample is None or not shows_progress(sample.observation):
+            return "its metrics do not tell whether it makes progress"
+        return self._why_hurry_drain(unit_id)
 
     def _why_proof_waits(self, unit_id: str) -> str:
         """Returns why the pool would give the engine's probes no hit now, or ""."""

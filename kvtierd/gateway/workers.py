@@ -107,6 +107,10 @@ class Confirmation:
     counts: tuple[EngineCount, ...] = ()
     traffic: Traffic | None = None
 
+    def routes_to(self, served_name: str, role: str) -> bool:
+        """Returns whether the gateway routes to an engine of any node with this served name and role."""
+        return any(count.routed for count in self.counts if (count.model, count.role) == (served_name, role))
+
     def confirms(self, entry: EngineEntry) -> bool:
         """Returns whether the gateway is known to route to the engine if it should, and not to if it should not.
 

@@ -88,6 +88,7 @@ class SettingsApplier:
         preview_moves: Returns why engines that trade ports or devices would be deadlocked, by unit, and notes on order.
         gateway_keys: Knows what the running gateway was started with.
         has_gate_turned_off: Returns whether the reuse gate has turned itself off.
+        why_drain_is_short: Returns why an engine's state allows no long wait for its requests, else ``None``.
 
     Attributes:
         seen_dies: How many NPUs the last attempt found; ``None`` before the first, and in emulation.
@@ -108,6 +109,7 @@ class SettingsApplier:
         units_to_retry: Callable[[], Collection[str]] = tuple,
         preview_moves: PreviewMoves = lambda *_: ({}, []),
         has_gate_turned_off: Callable[[], bool] = bool,
+        why_drain_is_short: Callable[[str], str | None] = lambda _: None,
     ) -> None:
         self._units_to_retry = units_to_retry
         self._gateway_keys = gateway_keys
@@ -129,7 +131,7 @@ class SettingsApplier:
         self._inventory_gaps = 0  # of the plan in force, see ``CandidatePlan``
         self._planner = CandidatePlanner(node, self._entry, self._adjustments_file, refresh_workers)
         self._changes = ChangeDescriber(
-            node, workers, names_lost, preview_moves, why_halted, has_gate_turned_off
+            node, workers, names_lost, preview_moves, why_halted, has_gate_turned_off, why_drain_is_short
         )
         self._hugepages = PlanHugepages(node)
 

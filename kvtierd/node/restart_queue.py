@@ -17,7 +17,9 @@ Units = Mapping[str, UnitView]
 Requester = Literal["operator", "settings", "recovery", "policy", "watchdog"]  # the last for a frozen unit
 AUTOMATIC = frozenset({"recovery", "policy", "watchdog"})
 
-RESTART_SECONDS = 1800.0  # until a restarted unit is starting; from then on, its ready_within decides
+RESTART_SECONDS = 1800.0  # from the drain until the unit is starting; from then on, its ready_within decides
+# The reason marks such a request, since ``restarts.json`` keeps it for the next daemon.
+ROLLBACK_REASON = "its settings were rolled back"
 DISCONNECTED = "engine-unregistered"  # the cause that client recovery and the rule of this name share
 
 
@@ -49,11 +51,14 @@ class Restart:
         ignores_halt: It brings its change even if that has failed.
         budgeted: It counts against the budgets of ``[policy]`` when it begins. A rule's is charged when proposed.
         heals: The engine is only to lose its cached blocks, so a flush may replace the restart.
+        is_stuck: The engine's requests would never finish.
         successor: The unit that takes the place of a renamed engine.
         detail: Why it waits, or how it ended.
         was_left_out: A start without the unit's change has queued it.
         advice: The command that ends its halt.
         before: The unit when this was asked for.
+        is_draining: It has begun, and waits for the engine's requests in a drain that may be long.
+        drained_seconds: When it last waited for them.
         starting_seconds: When the unit was last seen starting.
         flushed: A flush has replaced the restart.
     """
@@ -68,6 +73,7 @@ class Restart:
     ignores_halt: bool = False
     budgeted: bool = False
     heals: bool = False
+    is_stuck: bool = False
     was_left_out: bool = False
     successor: str = ""
     state: Literal["waiting", "running", "done", "failed", "dropped"] = "waiting"
@@ -76,6 +82,8 @@ class Restart:
     advice: str = ""
     before: UnitView | None = None
     began_seconds: float = 0.0
+    is_draining: bool = False
+    drained_seconds: float = 0.0
     starting_seconds: float = 0.0
     flushed: bool = False
 
@@ -100,6 +108,16 @@ class Restart:
         """Whether the request is waiting or running."""
         return self.state in {"waiting", "running"}
 
+    def why_not_drain_long(self) -> str | None:
+        """Returns why this request cannot wait for long answers; ``None`` for a planned restart."""
+        if self.reason == ROLLBACK_REASON:
+            return "a rollback waits no longer"
+        if self.heals:
+            return "it may hold wrong blocks"
+        if self.urgent or self.is_stuck:
+            return f"an urgent restart waits no longer ({self.reason})"
+        return None
+
     def is_for(self, unit: UnitView) -> bool:
         """Returns whether the unit still runs as the instance whose restart was requested."""
         before = self.before
@@ -120,6 +138,17 @@ class Restart:
         self.waits_for = None
         self.detail = ""
         self.began_seconds = now_seconds
+
+    def mark_draining(self, waits_for: str, now_seconds: float) -> None:
+        self.is_draining = True
+        self.detail = waits_for
+        self.drained_seconds = now_seconds
+
+    def mark_drained(self) -> None:
+        """Records the end of the drain. A request that has ended meanwhile keeps its detail."""
+        self.is_draining = False
+        if self.state == "running":
+            self.detail = ""
 
     def mark_ended(self, state: Literal["done", "failed", "dropped"], detail: str) -> None:
         self.state = state
@@ -173,6 +202,18 @@ class RestartQueue:
         for restart in self.find_waiting(unit, requester):
             restart.mark_ended("dropped", why)
 
+    def call_off_drain(self, unit: str, requester: Requester, why: str) -> None:
+        """Drops the requester's restart of the unit if it still waits for the engine's requests."""
+        for restart in self.draining_requests():
+            if (restart.unit, restart.requester) == (unit, requester):
+                restart.mark_ended("dropped", why)
+
+    def mark_rollback(self) -> None:
+        """Records that the pending restarts for changed settings belong to a rollback."""
+        for restart in self.pending():
+            if restart.requester == "settings" and restart.drain:
+                restart.reason = ROLLBACK_REASON
+
     def find_waiting(self, unit: str, requester: Requester) -> list[Restart]:
         """Returns the requester's waiting requests for the unit, which a new request would replace.
 
@@ -204,6 +245,10 @@ class RestartQueue:
         """Returns whether a request waits for another restart or start, on any node."""
         reasons = {WaitReason.TURN, WaitReason.RETRY}
         return any(r.waits_for in reasons for r in self.requests)
+
+    def draining_requests(self) -> list[Restart]:
+        """Returns the requests that have begun, and wait for their engine's requests."""
+        return [r for r in self.requests if r.state == "running" and r.is_draining]
 
     def halted_requests(self) -> list[Restart]:
         """Returns the requests that wait because their change has failed."""

@@ -263,9 +263,10 @@ class Node:
         return oversized
 
     def is_awaiting_start(self) -> bool:
-        """Returns whether a unit of this node is starting, or waits for its turn to restart."""
+        """Returns whether a unit of this node is starting, or its restart waits for its turn or its requests."""
         is_starting = any(view.state is UnitState.STARTING for view in self.supervisor.views())
-        return is_starting or self.restarts.is_awaiting_turn()
+        is_draining = bool(self.restarts.draining_requests())
+        return is_starting or is_draining or self.restarts.is_awaiting_turn()
 
     def queue_restart(self, restart: Restart) -> Restart:
         """Queues a restart request and wakes the loop."""

@@ -42,6 +42,7 @@ def build_restart_request(proposal: Proposal) -> Restart:
         drain=action.drained,
         target=RestartTarget.PLANNED if proposal.rule == RESIZE_RULE else RestartTarget.RUNNING,
         heals=action.flush_first,
+        is_stuck=not action.drained,
     )
 
 

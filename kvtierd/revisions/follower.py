@@ -304,6 +304,8 @@ class RevisionFollower:
                     await self._replace_file(change.main, old, keeps_backup=False)
                     self._node.plan_problem = None
                 raise
+            if goes_back or revision.is_rollback:
+                self._node.restarts.mark_rollback()
             ledger.record_written(*after)
         what = "the way back from revision" if goes_back else "revision"
         self._node.events.add("info", "revision.applied", f"{what} {revision.number} is applied")

@@ -68,8 +68,8 @@ def update_request(restart: Restart, progress: UnitProgress | None, now_seconds:
 
 
 def _is_overdue(restart: Restart, unit: UnitView, now_seconds: float) -> bool:
-    """Returns whether a restart has used up its time. The time of a start counts only if that start has failed."""
-    since_seconds = restart.began_seconds
+    """Returns whether a restart has used up its time. A long drain does not count, nor a start unless it failed."""
+    since_seconds = max(restart.began_seconds, restart.drained_seconds)
     if unit.state is not UnitState.BACKOFF:
         since_seconds = max(since_seconds, restart.starting_seconds)
     return now_seconds - since_seconds >= RESTART_SECONDS

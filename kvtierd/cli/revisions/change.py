@@ -25,6 +25,7 @@ from kvtierd.cluster.certificates.bundle import can_operators_read
 from kvtierd.control.messages import message_dict
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError, KvtierError, SettingsError, UsageError
+from kvtierd.node.preview.drain_cost import shorten_drains_for_rollback
 from kvtierd.revisions.main_file import text_of
 from kvtierd.revisions.model import DRAFT_NUMBER, ClusterRevision, Content, HostReport, HostStage, Preview
 from kvtierd.revisions.order import find_first_hosts
@@ -116,6 +117,9 @@ class _ClusterChange:
         draft = self._make_draft(head, content, is_rollback=is_rollback)
         previews = self.nodes.preview(draft)
         costs = {name: _cost_of(preview) for name, preview in previews.items() if not preview.obstacle}
+        if is_rollback:
+            for cost in costs.values():
+                shorten_drains_for_rollback(cost)
         changed = list({s.key: s for cost in costs.values() for s in cost.changed_settings}.values())
         self._report |= {
             "changed_settings": [message_dict(setting) for setting in changed],

@@ -23,8 +23,8 @@ class ClientMethods:
     def get_plan(self) -> pb.GetPlanReply:
         return self._call("GetPlan", pb.GetPlanRequest())
 
-    def reload(self, restart_changed: bool | None = None, retired_names: list[str] | None = None) -> pb.ReloadReply:
-        return self._call("Reload", pb.ReloadRequest(restart_changed=restart_changed, retired_names=retired_names))
+    def reload(self, restart_changed: bool | None = None, retired_names: list[str] | None = None, is_rollback: bool | None = None) -> pb.ReloadReply:
+        return self._call("Reload", pb.ReloadRequest(restart_changed=restart_changed, retired_names=retired_names, is_rollback=is_rollback))
 
     def preview_apply(self) -> pb.ReloadReply:
         return self._call("PreviewApply", pb.PreviewApplyRequest())

@@ -715,7 +715,7 @@ class HitRateCurve(_message.Message):
     def __init__(self, reason: _Optional[str] = ..., summary: _Optional[str] = ..., points: _Optional[_Iterable[_Union[HitRateCurve.Point, _Mapping]]] = ..., measured_hit_rate: _Optional[float] = ..., sampling_rate: _Optional[float] = ..., error: _Optional[float] = ...) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("node", "series", "emulated", "epoch", "master", "backend", "version", "memcache_version", "tier_state", "tier_reasons", "tiers", "units", "clients", "hugepages", "problems", "endpoint_mode", "started", "at", "role", "master_why", "view_age_seconds", "paused", "last_decision", "next_decision", "dry_run", "notes", "gateway", "pending_restarts", "halted_restarts", "relay_processes", "relay_failures", "planning", "ignored_figures", "saves_paused", "awaits_turn", "curve", "benefits", "models", "outages", "waiting_restarts", "edit_note", "problem_records")
+    __slots__ = ("node", "series", "emulated", "epoch", "master", "backend", "version", "memcache_version", "tier_state", "tier_reasons", "tiers", "units", "clients", "hugepages", "problems", "endpoint_mode", "started", "at", "role", "master_why", "view_age_seconds", "paused", "last_decision", "next_decision", "dry_run", "notes", "gateway", "pending_restarts", "halted_restarts", "relay_processes", "relay_failures", "planning", "ignored_figures", "saves_paused", "awaits_turn", "curve", "benefits", "models", "outages", "waiting_restarts", "draining_restarts", "edit_note", "problem_records")
     NODE_FIELD_NUMBER: _ClassVar[int]
     SERIES_FIELD_NUMBER: _ClassVar[int]
     EMULATED_FIELD_NUMBER: _ClassVar[int]
@@ -756,6 +756,7 @@ class StatusReply(_message.Message):
     MODELS_FIELD_NUMBER: _ClassVar[int]
     OUTAGES_FIELD_NUMBER: _ClassVar[int]
     WAITING_RESTARTS_FIELD_NUMBER: _ClassVar[int]
+    DRAINING_RESTARTS_FIELD_NUMBER: _ClassVar[int]
     EDIT_NOTE_FIELD_NUMBER: _ClassVar[int]
     PROBLEM_RECORDS_FIELD_NUMBER: _ClassVar[int]
     node: str
@@ -798,9 +799,10 @@ class StatusReply(_message.Message):
     models: _containers.RepeatedCompositeFieldContainer[ModelTraffic]
     outages: _containers.RepeatedCompositeFieldContainer[Outage]
     waiting_restarts: _containers.RepeatedCompositeFieldContainer[WaitingRestart]
+    draining_restarts: _containers.RepeatedCompositeFieldContainer[WaitingRestart]
     edit_note: str
     problem_records: _containers.RepeatedCompositeFieldContainer[ProblemRecord]
-    def __init__(self, node: _Optional[str] = ..., series: _Optional[str] = ..., emulated: _Optional[bool] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., backend: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., tier_state: _Optional[str] = ..., tier_reasons: _Optional[_Iterable[str]] = ..., tiers: _Optional[_Iterable[_Union[Tier, _Mapping]]] = ..., units: _Optional[_Iterable[_Union[Unit, _Mapping]]] = ..., clients: _Optional[_Iterable[_Union[EndpointClient, _Mapping]]] = ..., hugepages: _Optional[_Union[Hugepages, _Mapping]] = ..., problems: _Optional[_Iterable[str]] = ..., endpoint_mode: _Optional[str] = ..., started: _Optional[float] = ..., at: _Optional[float] = ..., role: _Optional[str] = ..., master_why: _Optional[str] = ..., view_age_seconds: _Optional[float] = ..., paused: _Optional[bool] = ..., last_decision: _Optional[_Union[Decision, _Mapping]] = ..., next_decision: _Optional[_Union[Decision, _Mapping]] = ..., dry_run: _Optional[bool] = ..., notes: _Optional[_Iterable[str]] = ..., gateway: _Optional[_Union[Gateway, _Mapping]] = ..., pending_restarts: _Optional[_Iterable[str]] = ..., halted_restarts: _Optional[_Iterable[_Union[HaltedRestart, _Mapping]]] = ..., relay_processes: _Optional[int] = ..., relay_failures: _Optional[int] = ..., planning: _Optional[bool] = ..., ignored_figures: _Optional[_Iterable[str]] = ..., saves_paused: _Optional[bool] = ..., awaits_turn: _Optional[bool] = ..., curve: _Optional[_Union[HitRateCurve, _Mapping]] = ..., benefits: _Optional[_Iterable[_Union[PoolBenefit, _Mapping]]] = ..., models: _Optional[_Iterable[_Union[ModelTraffic, _Mapping]]] = ..., outages: _Optional[_Iterable[_Union[Outage, _Mapping]]] = ..., waiting_restarts: _Optional[_Iterable[_Union[WaitingRestart, _Mapping]]] = ..., edit_note: _Optional[str] = ..., problem_records: _Optional[_Iterable[_Union[ProblemRecord, _Mapping]]] = ...) -> None: ...
+    def __init__(self, node: _Optional[str] = ..., series: _Optional[str] = ..., emulated: _Optional[bool] = ..., epoch: _Optional[int] = ..., master: _Optional[str] = ..., backend: _Optional[str] = ..., version: _Optional[str] = ..., memcache_version: _Optional[str] = ..., tier_state: _Optional[str] = ..., tier_reasons: _Optional[_Iterable[str]] = ..., tiers: _Optional[_Iterable[_Union[Tier, _Mapping]]] = ..., units: _Optional[_Iterable[_Union[Unit, _Mapping]]] = ..., clients: _Optional[_Iterable[_Union[EndpointClient, _Mapping]]] = ..., hugepages: _Optional[_Union[Hugepages, _Mapping]] = ..., problems: _Optional[_Iterable[str]] = ..., endpoint_mode: _Optional[str] = ..., started: _Optional[float] = ..., at: _Optional[float] = ..., role: _Optional[str] = ..., master_why: _Optional[str] = ..., view_age_seconds: _Optional[float] = ..., paused: _Optional[bool] = ..., last_decision: _Optional[_Union[Decision, _Mapping]] = ..., next_decision: _Optional[_Union[Decision, _Mapping]] = ..., dry_run: _Optional[bool] = ..., notes: _Optional[_Iterable[str]] = ..., gateway: _Optional[_Union[Gateway, _Mapping]] = ..., pending_restarts: _Optional[_Iterable[str]] = ..., halted_restarts: _Optional[_Iterable[_Union[HaltedRestart, _Mapping]]] = ..., relay_processes: _Optional[int] = ..., relay_failures: _Optional[int] = ..., planning: _Optional[bool] = ..., ignored_figures: _Optional[_Iterable[str]] = ..., saves_paused: _Optional[bool] = ..., awaits_turn: _Optional[bool] = ..., curve: _Optional[_Union[HitRateCurve, _Mapping]] = ..., benefits: _Optional[_Iterable[_Union[PoolBenefit, _Mapping]]] = ..., models: _Optional[_Iterable[_Union[ModelTraffic, _Mapping]]] = ..., outages: _Optional[_Iterable[_Union[Outage, _Mapping]]] = ..., waiting_restarts: _Optional[_Iterable[_Union[WaitingRestart, _Mapping]]] = ..., draining_restarts: _Optional[_Iterable[_Union[WaitingRestart, _Mapping]]] = ..., edit_note: _Optional[str] = ..., problem_records: _Optional[_Iterable[_Union[ProblemRecord, _Mapping]]] = ...) -> None: ...
 
 class ProblemRecord(_message.Message):
     __slots__ = ("code", "message", "cause", "hint", "unit", "subject", "cluster_wide", "text")
@@ -1054,15 +1056,17 @@ class PreviewApplyRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class ReloadRequest(_message.Message):
-    __slots__ = ("restart_changed", "retired_names")
+    __slots__ = ("restart_changed", "retired_names", "is_rollback")
     RESTART_CHANGED_FIELD_NUMBER: _ClassVar[int]
     RETIRED_NAMES_FIELD_NUMBER: _ClassVar[int]
+    IS_ROLLBACK_FIELD_NUMBER: _ClassVar[int]
     restart_changed: bool
     retired_names: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, restart_changed: _Optional[bool] = ..., retired_names: _Optional[_Iterable[str]] = ...) -> None: ...
+    is_rollback: bool
+    def __init__(self, restart_changed: _Optional[bool] = ..., retired_names: _Optional[_Iterable[str]] = ..., is_rollback: _Optional[bool] = ...) -> None: ...
 
 class ReloadReply(_message.Message):
-    __slots__ = ("changed_files", "new_units", "removed_units", "stale_units", "notes", "changed_down_units", "cached_blocks", "cached_blocks_why", "pool_before_bytes", "pool_after_bytes", "pool_pending", "dry_run", "failing_requests", "known_notes", "changed_settings", "key_changes", "other_engines", "halted_restarts", "not_serving", "lost_names", "halts", "deadlocked_restarts")
+    __slots__ = ("changed_files", "new_units", "removed_units", "stale_units", "notes", "changed_down_units", "cached_blocks", "cached_blocks_why", "pool_before_bytes", "pool_after_bytes", "pool_pending", "dry_run", "failing_requests", "cut_requests", "long_drain_seconds", "known_notes", "changed_settings", "key_changes", "other_engines", "halted_restarts", "not_serving", "lost_names", "halts", "deadlocked_restarts")
     CHANGED_FILES_FIELD_NUMBER: _ClassVar[int]
     NEW_UNITS_FIELD_NUMBER: _ClassVar[int]
     REMOVED_UNITS_FIELD_NUMBER: _ClassVar[int]
@@ -1076,6 +1080,8 @@ class ReloadReply(_message.Message):
     POOL_PENDING_FIELD_NUMBER: _ClassVar[int]
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     FAILING_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    CUT_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    LONG_DRAIN_SECONDS_FIELD_NUMBER: _ClassVar[int]
     KNOWN_NOTES_FIELD_NUMBER: _ClassVar[int]
     CHANGED_SETTINGS_FIELD_NUMBER: _ClassVar[int]
     KEY_CHANGES_FIELD_NUMBER: _ClassVar[int]
@@ -1098,6 +1104,8 @@ class ReloadReply(_message.Message):
     pool_pending: bool
     dry_run: bool
     failing_requests: _containers.RepeatedScalarFieldContainer[str]
+    cut_requests: _containers.RepeatedScalarFieldContainer[str]
+    long_drain_seconds: float
     known_notes: _containers.RepeatedScalarFieldContainer[str]
     changed_settings: _containers.RepeatedCompositeFieldContainer[ChangedSetting]
     key_changes: _containers.RepeatedScalarFieldContainer[str]
@@ -1107,7 +1115,7 @@ class ReloadReply(_message.Message):
     lost_names: _containers.RepeatedScalarFieldContainer[str]
     halts: _containers.RepeatedCompositeFieldContainer[WaitingRestart]
     deadlocked_restarts: _containers.RepeatedCompositeFieldContainer[WaitingRestart]
-    def __init__(self, changed_files: _Optional[_Iterable[str]] = ..., new_units: _Optional[_Iterable[str]] = ..., removed_units: _Optional[_Iterable[str]] = ..., stale_units: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., changed_down_units: _Optional[_Iterable[str]] = ..., cached_blocks: _Optional[str] = ..., cached_blocks_why: _Optional[str] = ..., pool_before_bytes: _Optional[int] = ..., pool_after_bytes: _Optional[int] = ..., pool_pending: _Optional[bool] = ..., dry_run: _Optional[bool] = ..., failing_requests: _Optional[_Iterable[str]] = ..., known_notes: _Optional[_Iterable[str]] = ..., changed_settings: _Optional[_Iterable[_Union[ChangedSetting, _Mapping]]] = ..., key_changes: _Optional[_Iterable[str]] = ..., other_engines: _Optional[_Iterable[str]] = ..., halted_restarts: _Optional[_Iterable[str]] = ..., not_serving: _Optional[_Iterable[str]] = ..., lost_names: _Optional[_Iterable[str]] = ..., halts: _Optional[_Iterable[_Union[WaitingRestart, _Mapping]]] = ..., deadlocked_restarts: _Optional[_Iterable[_Union[WaitingRestart, _Mapping]]] = ...) -> None: ...
+    def __init__(self, changed_files: _Optional[_Iterable[str]] = ..., new_units: _Optional[_Iterable[str]] = ..., removed_units: _Optional[_Iterable[str]] = ..., stale_units: _Optional[_Iterable[str]] = ..., notes: _Optional[_Iterable[str]] = ..., changed_down_units: _Optional[_Iterable[str]] = ..., cached_blocks: _Optional[str] = ..., cached_blocks_why: _Optional[str] = ..., pool_before_bytes: _Optional[int] = ..., pool_after_bytes: _Optional[int] = ..., pool_pending: _Optional[bool] = ..., dry_run: _Optional[bool] = ..., failing_requests: _Optional[_Iterable[str]] = ..., cut_requests: _Optional[_Iterable[str]] = ..., long_drain_seconds: _Optional[float] = ..., known_notes: _Optional[_Iterable[str]] = ..., changed_settings: _Optional[_Iterable[_Union[ChangedSetting, _Mapping]]] = ..., key_changes: _Optional[_Iterable[str]] = ..., other_engines: _Optional[_Iterable[str]] = ..., halted_restarts: _Optional[_Iterable[str]] = ..., not_serving: _Optional[_Iterable[str]] = ..., lost_names: _Optional[_Iterable[str]] = ..., halts: _Optional[_Iterable[_Union[WaitingRestart, _Mapping]]] = ..., deadlocked_restarts: _Optional[_Iterable[_Union[WaitingRestart, _Mapping]]] = ...) -> None: ...
 
 class ChangedSetting(_message.Message):
     __slots__ = ("key", "old", "new")

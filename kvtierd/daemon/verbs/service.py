@@ -25,6 +25,7 @@ from kvtierd.engines.verify.watch import HitProofWatch
 from kvtierd.errors import KvtierError, PlanError, UnitError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.applying.restarts import STOP_ORDER
+from kvtierd.node.preview.drain_cost import shorten_drains_for_rollback
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
 from kvtierd.node.stores.detached_engines import OPERATOR
@@ -92,7 +93,7 @@ def _not_restarted_error(restart: Restart) -> UnitError:
     if restart.is_pending:
         return UnitError(
             f"{restart.unit} has not been restarted yet",
-            why="its old process still runs, so that the work under way can finish",
+            why=restart.detail or "its old process still runs, so that the work under way can finish",
             hint=f"the restart goes on; kvtierctl why {restart.unit} shows how far it is",
             code="unit.not-restarted",
         )
@@ -151,11 +152,17 @@ class NodeVerbs:
 
     @verb("Reload")
     @shielded
-    async def reload(self, *, restart_changed: bool, retired_names: Sequence[str] = ()) -> pb.ReloadReply:
+    async def reload(
+        self, *, restart_changed: bool, retired_names: Sequence[str] = (), is_rollback: bool = False
+    ) -> pb.ReloadReply:
         """Marks these model names as retired, and reloads the settings; optionally restarts the changed units."""
         # Before the reload, so that the gateways know before the engine leaves.
         self._status.traffic.retire(retired_names)
-        return await self._reload(restart_changed)
+        reply = await self._reload(restart_changed)
+        if is_rollback:
+            self._node.restarts.mark_rollback()
+            shorten_drains_for_rollback(reply)
+        return reply
 
     @verb("PreviewApply")
     async def preview_apply(self) -> pb.ReloadReply:

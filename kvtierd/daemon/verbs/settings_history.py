@@ -6,6 +6,7 @@ from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import SettingsError
 from kvtierd.node.apply import SettingsApplier
+from kvtierd.node.preview.drain_cost import shorten_drains_for_rollback
 from kvtierd.node.state import Node
 from kvtierd.rollout.settings_recorder import SettingsRecorder
 
@@ -39,7 +40,9 @@ class SettingsHistoryVerbs:
             )
         if self._node.witness:
             return pb.ReloadReply(dry_run=True)
-        return await self._applier.preview(entry.files)
+        reply = await self._applier.preview(entry.files)
+        shorten_drains_for_rollback(reply)
+        return reply
 
     def _make_reply(self) -> pb.HistoryReply:
         """Returns a reply with the state directory and the number of the latest change."""

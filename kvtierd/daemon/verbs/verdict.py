@@ -56,6 +56,11 @@ class VerdictVerbs:
             if updates.empty():  # or the queue of a client that has stopped reading would grow
                 send(pb.VerdictUpdate(progress=text))
 
+        async def apply_or_resume() -> pb.ReloadReply:
+            if resumed is not None:
+                return await self._resume(resumed)
+            return await self._apply(retired_names, send, is_rollback=is_rollback)
+
         async def judge() -> ChangeJudgement:
             preview = pb.ReloadReply()
             if resumed is not None:
@@ -70,7 +75,7 @@ class VerdictVerbs:
                 return ChangeJudgement(RolloutVerdict.BAD, [loss], preview)
             return await self.judge.judge_change(
                 preview,
-                lambda: self._apply(retired_names, send) if resumed is None else self._resume(resumed),
+                apply_or_resume,
                 thresholds,
                 retired_names=retired_names,
                 on_progress=send_progress,
@@ -87,12 +92,12 @@ class VerdictVerbs:
             judging.cancel()
             await asyncio.gather(judging, return_exceptions=True)
 
-    async def _apply(self, retired_names: Sequence[str], send: Send) -> pb.ReloadReply:
+    async def _apply(self, retired_names: Sequence[str], send: Send, *, is_rollback: bool) -> pb.ReloadReply:
         """Applies the settings, and tells the client before and after."""
         files = await asyncio.to_thread(read_settings_files, self.node.settings_file)
         earlier_id = self._last_applied_id()
         send(pb.VerdictUpdate(applying=pb.AppliedChange(earlier_id=earlier_id)))
-        reply = await self.reload(restart_changed=True, retired_names=retired_names)
+        reply = await self.reload(restart_changed=True, retired_names=retired_names, is_rollback=is_rollback)
         number = self.recorder.refreshed_history().change
         # Another apply may have come before the number was read. It needs other files.
         were_edited = await asyncio.to_thread(read_settings_files, self.node.settings_file) != files

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.node.applying.candidate import CandidatePlan
+from kvtierd.node.applying.restarts import find_awaited_members
 from kvtierd.node.applying.running import EDITED, running_digests_for
 from kvtierd.node.preview.describe import describe_change
 from kvtierd.node.state import Node
@@ -31,7 +32,9 @@ class ChangeDescriber:
         preview_moves: PreviewMoves,
         why_halted: WhyHalted | None,
         has_gate_turned_off: Callable[[], bool],
+        why_drain_is_short: Callable[[str], str | None],
     ) -> None:
+        self._why_drain_is_short = why_drain_is_short
         self._node = node
         self._workers = workers
         self._names_lost = names_lost
@@ -54,6 +57,8 @@ class ChangeDescriber:
             workers=self._workers(),
             retried=new.retried,
             has_gate_turned_off=self._has_gate_turned_off(),
+            awaited_members=find_awaited_members(self._node, new.plan),
+            why_drain_is_short=self._why_drain_is_short,
         )
         reply.notes.extend(f"the config file of {unit} has been edited since its start" for unit in edited)
         deadlocks, order_notes = self._preview_moves(new.settings, new.plan)

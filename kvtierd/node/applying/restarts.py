@@ -20,7 +20,7 @@ def queue_changed_restarts(node: Node, plan: NodePlan, edited: Collection[str] =
     The ``edited`` units count too. Restarts are urgent for members that the new pool cannot join, and for an
     engine whose new group needs its memory.
 
-    The waiting restart of a unit whose change was reverted is withdrawn.
+    The restart of a unit whose change was reverted is withdrawn while it waits, for its turn or for requests.
     """
     # A start may be under way with the old settings, or leave the new ones out while another engine tries them.
     digests = node.supervisor.digests_of_down_units()
@@ -29,7 +29,7 @@ def queue_changed_restarts(node: Node, plan: NodePlan, edited: Collection[str] =
     # One cause for the whole plan: the other pool holders are then spared if the first does not serve again.
     cause = " ".join(u.digest for u in plan.units)
     together = node.incompatible_members(plan)  # one at a time, the first could not join again
-    oversized = node.oversized_members(plan)
+    awaited = find_awaited_members(node, plan)
     # A restart under way may just have brought the change. It fulfils a second request, which was not reverted.
     restarting = {
         r.unit for r in node.restarts.pending() if r.state == "running" and r.requester == "settings"
@@ -40,18 +40,25 @@ def queue_changed_restarts(node: Node, plan: NodePlan, edited: Collection[str] =
             reason = "the pool is set up anew"
             node.queue_restart(Restart(unit.id, "settings", reason, urgent=True, ignores_halt=True))
         elif not all(map(unit.accepts, digests.get(unit.id, ()))):
-            must_go = unit.id in oversized and _is_group_waiting_for(node, unit.id, plan)
+            must_go = unit.id in awaited
             reason = "its settings changed"
             node.queue_restart(
                 Restart(unit.id, "settings", reason, cause, urgent=must_go, ignores_halt=must_go)
             )
         elif unit.id not in restarting:
             node.restarts.withdraw(unit.id, "settings", "the change was reverted")
+        else:
+            node.restarts.call_off_drain(unit.id, "settings", "the change was reverted")
+
+
+def find_awaited_members(node: Node, plan: NodePlan) -> list[str]:
+    """Returns the providers that must restart at once, since their new group needs some of their memory."""
+    return [unit for unit in node.oversized_members(plan) if _is_group_waiting_for(node, unit, plan)]
 
 
 def _is_group_waiting_for(node: Node, unit_id: str, plan: NodePlan) -> bool:
     """Returns whether the engine's group has other units, all new, which need the engine to give memory back."""
-    # ``queue_changed_restarts`` passes only units of this plan.
+    # ``oversized_members`` returns only units of this plan.
     group = next(unit.group for unit in plan.units if unit.id == unit_id)
     others = [node.view(u.id) for u in plan.units if group and u.group == group and u.id != unit_id]
     return bool(others) and all(view is None or view.instance is None for view in others)

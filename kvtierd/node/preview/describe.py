@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.wording import state_sentence
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.node.preview.drain_cost import predict_drains
 from kvtierd.node.preview.key_cost import describe_key_change
 from kvtierd.node.preview.request_cost import (
     describe_absent_replicas,
@@ -54,6 +55,8 @@ def describe_change(
     workers: Sequence[pb.GatewayWorker],
     retried: Collection[str] = (),
     has_gate_turned_off: bool = False,
+    awaited_members: Collection[str] = (),
+    why_drain_is_short: Callable[[str], str | None] = lambda _: None,
 ) -> pb.ReloadReply:
     """Returns the effect that new settings and their plan have once the stale units have restarted.
 
@@ -64,6 +67,8 @@ def describe_change(
         retried: The units that are down by an earlier change, and start again. Beside a change of other units they do
             not count as changed, or a verdict would blame that change for them.
         has_gate_turned_off: The reuse gate has turned itself off, which has left the providers' lists outdated.
+        awaited_members: The providers that must give memory back at once.
+        why_drain_is_short: Returns why an engine's state allows no long wait for its requests, else ``None``.
     """
     changes = _compare_with_plan_in_force(node, settings, plan, running, has_gate_turned_off)
     if retried and _brings_nothing_new(node, plan, changes):
@@ -73,6 +78,9 @@ def describe_change(
     differences = node.applied.differences(revision, actual_digests)
     renamed = renamed_engines(node.applied.served_names(actual_digests), revision.served_names)
     together = node.incompatible_members(plan) if settings.has_pool else []
+    urgent = {*together, *awaited_members}
+    drains = predict_drains(node.plan, plan, changes, workers, urgent=urgent, why_short=why_drain_is_short)
+    request_timeout_seconds = settings.gateway.request_timeout if settings.gateway else 0.0
     notes = pending_notes(plan.pool)
     notes += [note.message for note in plan.notes]
     notes += [problem.text for problem in plan.ssd.problems()] if plan.ssd else ()
@@ -83,6 +91,8 @@ def describe_change(
         failing_requests=describe_failing_requests(
             node.plan, plan, changes, together, workers, renamed=renamed
         ),
+        cut_requests=drains.cut_requests,
+        long_drain_seconds=request_timeout_seconds if drains.has_long_drain else None,
         other_engines=describe_absent_replicas(
             plan.node, {*changes.stale_units, *changes.removed_units, *together}, workers
         ),

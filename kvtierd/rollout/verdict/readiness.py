@@ -70,7 +70,7 @@ def without_false_blame(state: ChangeState, check: RolloutCheck) -> RolloutCheck
 
 def describe_wait(status: pb.StatusReply, unit: pb.Unit) -> str:
     """Returns what the unit's restart waits for at this moment."""
-    reasons = {restart.unit: restart.why for restart in status.waiting_restarts}
+    reasons = {restart.unit: restart.why for restart in (*status.waiting_restarts, *status.draining_restarts)}
     # A unit without a process says itself what its start waits for.
     if unit.id in reasons and unit.pid:
         return f"the restart of {unit.id} waits: {reasons[unit.id]}"
@@ -98,7 +98,7 @@ def _is_change_untried(state: ChangeState) -> bool:
     Such a unit runs its old process or settings, or was down before and has not been started.
     """
     now = state.now.status
-    waiting = {restart.unit for restart in now.waiting_restarts}
+    waiting = {restart.unit for restart in (*now.waiting_restarts, *now.draining_restarts)}
     for unit in state.watched:
         is_old = bool(unit.pid) and (
             unit.stale or unit.id in waiting or unit.id in state.change.removed_units
@@ -144,9 +144,9 @@ def check_halted_restarts(state: ChangeState) -> RolloutCheck | None:
 
 
 def is_start_pending(now: pb.StatusReply) -> bool:
-    """Returns whether a unit is starting or being proved, or a restart waits for its turn."""
+    """Returns whether a unit is starting or being proved, or a restart waits for its turn or its requests."""
     is_starting = any(unit.state == "starting" or unit.hit_proof.verdict == "running" for unit in now.units)
-    return now.awaits_turn or is_starting
+    return now.awaits_turn or bool(now.draining_restarts) or is_starting
 
 
 def check_routing(state: ChangeState) -> RolloutCheck | None:
