@@ -8,6 +8,7 @@ import socket
 import time
 
 import pytest
+from kvtierd_vllm.handover_guard import cuts
 
 from kvtierd.gateway.relay.link import SILENT_SECONDS
 from tests.support.netns_lab import NetLab, why_not
@@ -16,6 +17,8 @@ from tests.support.waiting import wait_until
 
 TOKEN = {"choices": [{"text": "a", "finish_reason": None}]}
 CUT = {"choices": [{"text": "", "finish_reason": "stop", "stop_reason": "recomputed"}]}
+CUT_BY_GUARD = json.loads(cuts.ERROR)
+ONLY_USAGE = b'data: {"id":"cmpl-1","choices":[],"usage":{"completion_tokens":0}}\n\n'
 DONE = b"data: [DONE]\n\n"
 
 
@@ -65,8 +68,9 @@ def test_a_session_stays_on_a_busy_engine(gateway):
         (events(TOKEN, TOKEN), "stream_broken", b"stream_broken"),
         (events(TOKEN, {"error": {"message": "own", "code": 500}}), "engine_error", b"own"),
         (events(TOKEN, CUT, DONE), "answer_cut", b"answer_cut"),
+        (events(TOKEN, CUT_BY_GUARD), "answer_cut", b"'answer_cut'"),
     ],
-    ids=["closed", "closed-within-an-event", "ended-early", "error-event", "recomputed"],
+    ids=["closed", "closed-within-an-event", "ended-early", "error-event", "recomputed", "cut-by-guard"],
 )
 def test_a_stream_that_fails_ends_with_an_error_event_and_counts(gateway, script, error, last_event):
     gateway.start()
@@ -85,8 +89,14 @@ def test_a_stream_that_fails_ends_with_an_error_event_and_counts(gateway, script
 
 @pytest.mark.parametrize(
     "script",
-    [events(is_complete=False), events({"error": {"code": 500}}, DONE), events(CUT, DONE), whole(CUT)],
-    ids=["closed", "error-event", "recomputed", "recomputed-whole"],
+    [
+        pytest.param(events(is_complete=False), id="closed"),
+        pytest.param(events({"error": {"code": 500}}, DONE), id="error-event"),
+        pytest.param(events(CUT, DONE), id="recomputed"),
+        pytest.param(whole(CUT), id="recomputed-whole"),
+        pytest.param(events(DONE), id="empty"),
+        pytest.param(events(ONLY_USAGE, DONE), id="only-usage"),
+    ],
 )
 def test_what_fails_before_the_client_has_anything_is_asked_for_again(gateway, script):
     gateway.start()
@@ -109,6 +119,13 @@ def test_an_answer_that_is_cut_each_time_is_an_error_unless_the_client_stops_at_
     assert (status, json.loads(answer)["error"]["code"], len(gateway.engine.bodies)) == (503, "answer_cut", 5)
     status, answer, _ = ask(gateway, stop=["recomputed"])
     assert (status, json.loads(answer)) == (200, CUT)
+
+
+def test_the_guard_is_asked_for_cuts_and_those_use_no_attempt_up(gateway):
+    gateway.start()
+    gateway.engine.scripts += [whole(CUT_BY_GUARD, 503), events(CUT_BY_GUARD), whole(CUT_BY_GUARD, 503)]
+    assert ask(gateway)[0] == 200
+    assert [cuts.ASKING_HEADER.decode() in headers for _, headers, _ in gateway.engine.requests] == [True] * 4
 
 
 def test_a_clients_mistake_within_a_stream_is_no_failure_of_the_server(gateway):

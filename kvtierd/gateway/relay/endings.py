@@ -13,6 +13,7 @@ from kvtierd.gateway.relay.routes import InferenceRequest
 _RETRIED_STATUSES: Final = frozenset({408, 429, 500, 502, 503, 504})
 # Within a JSON string a quote is escaped, so no text of a model looks like these.
 _RECOMPUTED: Final = re.compile(rb'"stop_(?:reason|sequence)"\s*:\s*"recomputed"')
+_CUT_BY_GUARD: Final = b'{"error": {"type": "kvtierd_answer_cut"'  # the start of the handover guard's error
 _ABORTED: Final = re.compile(rb'"finish_reason"\s*:\s*(?:\{\s*"type"\s*:\s*)?"(?:abort|error)"')
 _FINISHED: Final = re.compile(
     rb'^data: ?\[DONE\]|"finish_reason"\s*:\s*["{]|"type"\s*:\s*'
@@ -22,6 +23,8 @@ _FINISHED: Final = re.compile(
 _LAST_EVENT: Final = re.compile(
     rb'^data: ?\[DONE\]|"(?:message_stop|response\.(?:completed|incomplete))"', re.MULTILINE
 )
+# If a request fails before its first token, vLLM's /v1/completions sends no error, but only the usage and the end.
+_EMPTY_START: Final = re.compile(rb'data: (?:\[DONE\]|\{"id":"cmpl-[^\n]*"choices":\[\],"usage":\{)')
 _read_event: Final = FieldReader(["error", "type", "object", "code"]).read
 _CLIENTS_MISTAKES: Final = ("invalid_request_error", "BadRequestError")
 
@@ -73,6 +76,8 @@ def may_stop_at_mark(request: InferenceRequest) -> bool:
 
 def judge_whole(status: int, body: bytes, *, stops_at_mark: bool = False) -> Ending:
     """Judges an answer that is no stream."""
+    if body.startswith(_CUT_BY_GUARD):
+        return RECOMPUTED
     cut = _find_cut(body, stops_at_mark=stops_at_mark) if status < 300 else None
     return cut or Ending(status)
 
@@ -109,6 +114,9 @@ class StreamJudge:
             return b""
         if b'"error"' in lines or b'"recomputed"' in lines or b'"abort"' in lines:
             lines = self._examine(lines)
+        if not self._last_lines and _EMPTY_START.match(lines):
+            self._cut(NO_ANSWER)
+            return b""
         if b"data:" in lines:
             self._earlier_lines = self._last_lines
             self._last_lines = lines
@@ -131,13 +139,23 @@ class StreamJudge:
         start = 0
         for line in lines.splitlines(keepends=True):
             if line.startswith(b"data:") and self.failure is None:
-                self.failure = _judge_error_event(line)
-                if self.failure is None and (cut := _find_cut(line, stops_at_mark=self._stops_at_mark)):
-                    self.failure = cut
-                    self.is_cut = True
+                self._judge_event(line)
+                if self.is_cut:
                     return _without_open_event(lines[:start])
             start += len(line)
         return lines
+
+    def _judge_event(self, line: bytes) -> None:
+        if line.startswith(b"data: " + _CUT_BY_GUARD):
+            self._cut(RECOMPUTED)
+        elif error := _judge_error_event(line):
+            self.failure = error
+        elif cut := _find_cut(line, stops_at_mark=self._stops_at_mark):
+            self._cut(cut)
+
+    def _cut(self, ending: Ending) -> None:
+        self.failure = ending
+        self.is_cut = True
 
 
 def _without_open_event(lines: bytes) -> bytes:

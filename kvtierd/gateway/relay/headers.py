@@ -22,6 +22,8 @@ _NOT_FOR_ENGINES: Final = frozenset(name.encode() for name in _HOP_HEADERS) | {
     b"host", b"expect", b"authorization", b"x-api-key", b"content-encoding", b"accept-encoding",
 }  # fmt: skip
 _RANK_HEADERS: Final = frozenset({b"x-data-parallel-rank", b"x-override-routed-dp-rank"})
+# With this, vLLM's handover guard says on every route that an answer is cut. Other engines ignore it.
+_REPORT_CUTS: Final = b"X-Kvtierd-Report-Cuts"
 _PREFLIGHT_SECONDS: Final = 600
 
 
@@ -42,6 +44,7 @@ class ClientHeaders:
         refuse_handover_headers([key for key, _, _ in headers])
         self._headers = [header for header in headers if header[0] not in _NOT_FOR_ENGINES]
         self._headers.append((b"", REQUEST_ID.encode(), request_id.encode()))
+        self._headers.append((b"", _REPORT_CUTS, b"1"))
 
     @property
     def lines(self) -> bytes:

@@ -1,13 +1,14 @@
 """The parts of the handover guard that need no vLLM, and which engines get it. tests/engines has its halves."""
 
 import ast
+import asyncio
 import json
 import socket
 from types import SimpleNamespace
 
 import pytest
 from kvtierd_vllm.ascend import VllmAscendDriver
-from kvtierd_vllm.handover_guard import copies, report, wire
+from kvtierd_vllm.handover_guard import copies, cuts, report, wire
 from kvtierd_vllm.handover_guard.leases import LEASE_SECONDS, Lease, LeaseTable
 from kvtierd_vllm.handover_guard.ticket import TICKET_FIELD, Ticket, digest_prompt, read_ticket
 from vllm_contexts import context
@@ -128,6 +129,46 @@ def test_a_guard_that_does_not_fit_takes_its_report_back(monkeypatch, tmp_path):
         raise AttributeError("a name of vLLM's")
 
     assert not report.path.exists()
+
+
+def serve_cut_answer(*, is_asked=True, is_streamed=False, stop=()):
+    """Returns the statuses and the body from a route that hides the mark, with which the second token comes."""
+
+    async def generate(_prompt, _sampling_params):
+        for stop_reason in (None, cuts.MARK):
+            yield SimpleNamespace(outputs=[SimpleNamespace(stop_reason=stop_reason)])
+
+    class App:
+        state = SimpleNamespace(engine_client=SimpleNamespace(generate=generate))
+
+        async def __call__(self, _scope, _receive, send):
+            if is_streamed:
+                await send({"status": 200})
+            async for _ in self.state.engine_client.generate("prompt", SimpleNamespace(stop=stop)):
+                if is_streamed:
+                    await send({"body": b"token "})
+            if not is_streamed:
+                await send({"status": 200})
+            await send({"body": b"end"})
+
+    async def record(message):
+        sent.append(message)
+
+    sent = []
+    cuts.report_cuts(App)
+    asyncio.run(App()({"headers": [(cuts.ASKING_HEADER, b"1")] * is_asked}, None, record))
+    statuses = [message["status"] for message in sent if "status" in message]
+    return statuses, b"".join(message.get("body", b"") for message in sent)
+
+
+def test_the_gateway_gets_an_error_in_place_of_the_end_of_a_cut_answer():
+    assert serve_cut_answer() == ([503], cuts.ERROR)
+    assert serve_cut_answer(is_streamed=True) == ([200], b"token data: %b\n\n" % cuts.ERROR)
+
+
+def test_another_client_or_one_that_stops_at_that_word_gets_the_answer_as_it_is():
+    assert serve_cut_answer(is_asked=False) == ([200], b"end")
+    assert serve_cut_answer(stop=[cuts.MARK]) == ([200], b"end")
 
 
 def launch(role, *, l3="on", transfer=None, **changes):

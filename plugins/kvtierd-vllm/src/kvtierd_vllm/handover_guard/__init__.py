@@ -2,7 +2,7 @@
 
 vllm-ascend's decode engine copies prefill's blocks by their numbers, whatever they hold by then. With the guard it leases
 them first, and drops the copy unless prefill has held them until its end. Where prefill writes, it takes the lease.
-docs/design/handovers.md explains it.
+It also tells kvtierd's gateway of answers that decode has cut short. docs/design/handovers.md explains both.
 
 This package is copied into the engine's work directory and runs in the engine's Python, 3.10 or later, so it imports
 nothing of kvtierd.
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from . import copies, report
+from . import copies, cuts, report
 from .decode import DecodeGuard
 from .hooks import require, wrap
 from .prefill import PrefillGuard
@@ -22,6 +22,7 @@ from .push import PushDecodeGuard, PushPrefillGuard, find_push_scheduler
 def register() -> None:
     """Hooks the guard into vLLM, which calls this in each of its processes."""
     with report.on_misfit():
+        from fastapi import FastAPI
         from vllm.config import SchedulerConfig
         from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
@@ -33,6 +34,7 @@ def register() -> None:
 
         SchedulerConfig.get_scheduler_cls = choose_guarded_scheduler
         wrap(KVConnectorFactory, "create_connector", _create_watched_connector)
+        cuts.report_cuts(FastAPI)
         report.create()
 
 
