@@ -38,10 +38,12 @@ def read_vllm_shape(metrics: bytes) -> CacheShape:
 def read_sglang_shape(server_info: bytes) -> CacheShape:
     with contextlib.suppress(ValueError, TypeError):
         options = dict(json.loads(server_info))
+        replicas = _read_count(options, "dp_size") or 1
+        attention_groups = _read_count(options, "attn_dp_size") or 1
         return CacheShape(
             _read_count(options, "max_total_num_tokens") or DEFAULT_L1_TOKENS,
             _read_count(options, "page_size") or 1,
-            min(_read_count(options, "dp_size") or 1, MAX_RANKS),
+            min(replicas * attention_groups, MAX_RANKS),
         )
     return CacheShape()
 

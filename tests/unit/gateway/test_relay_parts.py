@@ -176,6 +176,7 @@ def test_the_size_and_the_unit_of_a_cache_come_from_the_engine():
     assert read_vllm_shape((info % 0 + info % 1).encode()) == CacheShape(1280, 128, 2)
     sglang = b'{"max_total_num_tokens": 900, "page_size": 64, "dp_size": 4}'
     assert read_sglang_shape(sglang) == CacheShape(900, 64, 4)
+    assert read_sglang_shape(b'{"dp_size": 1, "attn_dp_size": 8}').ranks == 8
     assert read_vllm_shape(b"\xff") == read_sglang_shape(b"[1]") == CacheShape()
 
 
