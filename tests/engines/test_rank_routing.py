@@ -64,11 +64,9 @@ def import_launcher(directory: Path) -> dict[str, object]:
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RankLab]:
     imported = {"args": import_launcher(tmp_path_factory.mktemp("launcher")), "idle_probe": "2s"}
-    unpatched = {"args": {"served-model-name": "unpatched"}, "env": {"SGLANG_PLUGINS": "none"}}
     wanted = [
         want_engine(VLLM, "async", 2, imported),
         want_engine("sglang", "sglang", 2, {"args": {"served-model-name": "sglang"}}),
-        want_engine("unpatched", "sglang", 2, unpatched),
     ]
     with RankLab(wanted) as started:
         yield started
@@ -90,12 +88,12 @@ def rank_clients(lab: RankLab) -> list[EngineClient]:
 
 
 def list_gateways_workers(lab: RankLab, name: str) -> list[str]:
-    """Returns the addresses that SMG itself has for the engine."""
+    """Returns the addresses that the gateway itself has for the engine."""
     key = (lab.node.directory / "state/gateway/admin.key").read_text().split()[-1]
     request = urllib.request.Request(f"{lab.url}/workers", headers={"Authorization": f"Bearer {key}"})
     with urllib.request.urlopen(request, timeout=30) as response:
         workers = json.load(response)["workers"]
-    return [w["url"] for w in workers if w["labels"]["smg.ai/discovery-id"].startswith(f"a/{name}/")]
+    return [w["url"] for w in workers if w["id"].startswith(f"a/{name}/")]
 
 
 @pytest.mark.parametrize("name", [VLLM, "sglang"])
@@ -104,16 +102,9 @@ def test_a_repeated_prompt_goes_to_the_rank_that_has_it(lab: RankLab, name: str)
     assert count_repeats_from_l1(lab, name) == PROMPTS
 
 
-def test_without_the_patch_sglang_ignores_the_gateways_choice_and_status_says_so(lab: RankLab) -> None:
-    """The control. If it fails, SGLang and SMG agree on the field again, and the patch can go."""
-    assert count_repeats_from_l1(lab, "unpatched") < PROMPTS / 2
-    (note,) = (note for note in lab.node.status().notes if "rank patch" in note)
-    assert "unpatched" in note
-
-
 def test_an_engine_counts_as_one_and_has_the_l1_of_all_its_ports(lab: RankLab) -> None:
     status = lab.node.status()
-    assert [worker.state for worker in status.gateway.workers] == ["in"] * 3
+    assert [worker.state for worker in status.gateway.workers] == ["in"] * 2
     assert f":{lab[VLLM].port}-{lab[VLLM].port + 1}" in kvtierctl(lab.node, "status", "--all")
     (l1,) = (tier for tier in status.tiers if tier.name == "L1")
     assert l1.capacity_tokens == len(lab.engines) * 2 * RANK_TOKENS
@@ -125,7 +116,7 @@ def test_an_engine_counts_as_one_and_has_the_l1_of_all_its_ports(lab: RankLab) -
                 r"^kvtierd_gateway_healthy_workers\S* (\d+)", response.read().decode(), re.MULTILINE
             )[1]
 
-    wait_until(lambda: count_healthy_workers() == "3", 30, count_healthy_workers)
+    wait_until(lambda: count_healthy_workers() == "2", 30, count_healthy_workers)
 
 
 def test_each_port_answers_rightly_and_the_second_from_the_pool(lab: RankLab, reference: Reference) -> None:

@@ -35,7 +35,6 @@ from kvtierd.plugin_api import (
     TierTokens,
     check_hash_seed,
     interface_env,
-    merge_env,
     recorded_profile,
     version_of,
 )
@@ -53,8 +52,6 @@ from kvtierd_sglang.patch_plan import (
     copy_patch_files,
     key_patch_files,
     may_expose_admin_key,
-    patch_files,
-    plan_patch,
     why_not_key_patch,
     with_copy_patch_env,
     with_key_patch_env,
@@ -178,11 +175,7 @@ class SglangDriver:
         options_in_effect = _with_config_file_flags(context, options)
         has_single_cache = options_in_effect.is_on(SINGLE_CACHE_FLAG)
         env = hosts_env | store_env | self._build_env(context, tiers, remarks)
-        patch = plan_patch(context, options_in_effect, remarks) if serves_http else None
-        if patch is not None:
-            files += patch_files(context)
-            env = merge_env(env, {"PYTHONPATH": context.patch_directory})
-        patches = [patch] if patch is not None else []
+        patches = []
         has_pool = tiers.l3 and self.uses_memcache
         if has_pool and context.allows_patches:
             patches.append(COPY_PATCH)

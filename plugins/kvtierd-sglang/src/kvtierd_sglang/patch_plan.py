@@ -1,4 +1,4 @@
-"""Plans the plugins ``rank_patch``, ``key_patch`` and ``copy_patch``, and brings them to the engine."""
+"""Plans the plugins ``key_patch`` and ``copy_patch``, and brings them to the engine."""
 
 from __future__ import annotations
 
@@ -10,21 +10,13 @@ from kvtierd.plugin_api import (
     EngineContext,
     EnginePatch,
     FileSpec,
-    Remarks,
     entry_point_files,
     merge_env,
     version_of,
 )
 from kvtierd_sglang import copy_patch, key_patch
-from kvtierd_sglang.flags import DATA_FLAGS, SglangOptions
-from kvtierd_sglang.rank_patch import MARKER_NAME
+from kvtierd_sglang.flags import SglangOptions
 
-PLUGIN_NAME: Final = "kvtierd_rank_patch"
-_HARM: Final = (
-    "SGLang 1.0 ignores the rank that the gateway chooses, and deals the requests to its ranks in turn"
-)
-# Read at import: after an upgrade, the file may no longer fit the code that this process has loaded.
-_SOURCE: Final = resources.files("kvtierd_sglang").joinpath("rank_patch.py").read_text(encoding="utf-8")
 _GROUP: Final = "sglang.srt.plugins"
 _ALLOWED_PLUGINS: Final = "SGLANG_PLUGINS"  # unless it is empty, SGLang loads no others
 KEY_PLUGIN_NAME: Final = "kvtierd_key_patch"
@@ -33,6 +25,7 @@ KEY_PATCH: Final = EnginePatch(
     marker_name=key_patch.MARKER_NAME,
     harm="every client can empty the engine's caches and the pool, and abort all requests",
 )
+# Read at import: after an upgrade, the files may no longer fit the code that this process has loaded.
 _KEY_SOURCE: Final = resources.files("kvtierd_sglang").joinpath("key_patch.py").read_text(encoding="utf-8")
 COPY_PLUGIN_NAME: Final = "kvtierd_copy_patch"
 COPY_PATCH: Final = EnginePatch(
@@ -46,28 +39,6 @@ _COPY_SOURCES: Final = {
     for file in resources.files(copy_patch).iterdir()
     if file.name.endswith(".py")
 }
-
-
-def plan_patch(context: EngineContext, options: SglangOptions, remarks: Remarks) -> EnginePatch | None:
-    """Returns the patch for an engine among whose ranks the gateway is to choose; else ``None``.
-
-    Adds a note on the harm if ``patch_engines`` or ``SGLANG_PLUGINS`` keeps it out.
-    """
-    has_ranks = options.number(*DATA_FLAGS) * options.number("attn-dp-size") > 1
-    # To prefill and decode engines, the gateway sends the field that SGLang reads.
-    if not (context.route_to_ranks and has_ranks and context.role == "both"):
-        return None
-    if not context.allows_patches:
-        remarks.note("engine.unpatched", f"{_HARM}, since [node] patch_engines is off")
-        return None
-    allowed_plugins = context.env.get(_ALLOWED_PLUGINS) or PLUGIN_NAME
-    if PLUGIN_NAME not in map(str.strip, allowed_plugins.split(",")):
-        remarks.note("engine.unpatched", f"{_HARM}; add {PLUGIN_NAME} to its SGLANG_PLUGINS to prevent that")
-    return EnginePatch(name="rank patch", marker_name=MARKER_NAME, harm=_HARM)
-
-
-def patch_files(context: EngineContext) -> tuple[FileSpec, ...]:
-    return entry_point_files(context.patch_directory, PLUGIN_NAME, _SOURCE, group=_GROUP)
 
 
 def may_expose_admin_key(context: EngineContext) -> bool:
@@ -123,5 +94,5 @@ def _copy_patch_directory(context: EngineContext) -> str:
 
 
 def _key_patch_directory(context: EngineContext) -> str:
-    # Its own entry of PYTHONPATH: in the one above, SGLang could find the rank patch of an earlier start.
+    # Its own entry of PYTHONPATH: in the one above, SGLang could find another patch of an earlier start.
     return f"{context.patch_directory}/admin-patch"
