@@ -1,4 +1,4 @@
-"""Real engines that embed or rerank, under the real daemon and behind the real SMG, on a node that has a pool."""
+"""Real engines that embed or rerank, under the real daemon and behind the real gateway, on a node that has a pool."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Two real vLLMs on the CPU behind the real SMG: no request fails while they, the daemon and the gateway are replaced."""
+"""Two real vLLMs on the CPU behind the gateway: no request fails while they, the daemon and the gateway are replaced."""
 
 from __future__ import annotations
 
