@@ -23,8 +23,8 @@ _NULL: Final = msgspec.Raw(b"null")
 _BEFORE_VALUE: Final = re.compile(rb'\s*+[{,]\s*+(?P<name>"(?:[^"\\]++|\\.)*+")\s*+:\s*+')
 # What Python's parser takes and msgspec refuses, and for each a text of the same length that it takes.
 _EXTENSIONS: Final = (
-    (b"NaN", b"0  "),
-    (b"Infinity", b"0       "),
+    (b"NaN", b"100"),
+    (b"Infinity", b"10000000"),
     (rb"\ud", rb"\u1"),
     (rb"\uD", rb"\u1"),
 )

@@ -37,7 +37,7 @@ def test_all_that_python_parses_is_read_and_changed_alike(content, encoding, ind
     assert same(json.loads(changed), {name: content[name] for name in content.keys() - {"a"}} | {"b": 7})
 
 
-@pytest.mark.parametrize("other", [b"1.10", b"NaN"])
+@pytest.mark.parametrize("other", [b"1.10", b"NaN", b"-Infinity", rb'"\uD800"'])
 def test_of_two_fields_with_one_name_the_last_counts_and_both_are_replaced(other):
     text = b'{"a": 1, "x": %b, "\\u0061": 22}' % other
     assert read(text) == {"a": b"22"}
