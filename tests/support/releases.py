@@ -1,5 +1,8 @@
 """The releases' own code, from the history."""
 
+import hashlib
+import os
+import re
 import subprocess
 import sys
 import sysconfig
@@ -26,6 +29,9 @@ LIVE_UPGRADES = list(RELEASES)[list(RELEASES).index(PREVIOUS_RELEASE) :]  # from
 TOO_OLD_RELEASE = list(RELEASES)[list(RELEASES).index(PREVIOUS_RELEASE) - 1]  # it gets the refusal
 BEFORE_0_3 = ("0.1.0", "0.2.0")
 BEFORE_0_4 = (*BEFORE_0_3, "0.3.0")
+LIBRARIES_CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvtierd" / "releases"
+LOCK = "requirements.lock"
+DROPPED_LIBRARIES = "dropped-libraries"  # a link in a release's source
 
 
 def unpack(version, directory):
@@ -40,12 +46,61 @@ def unpack(version, directory):
     return directory
 
 
+def unpack_with_gateway(version: str, directory: Path) -> Path:
+    """As ``unpack``, and adds the libraries that only the release's lock has, such as the SMG of 0.7.0's gateway.
+
+    The first call on a machine downloads them.
+    """
+    source = unpack(version, directory)
+    argv = ["git", "-C", str(CHECKOUT), "show", f"{RELEASES.get(version, version)}:{LOCK}"]
+    theirs = _read_lock(subprocess.check_output(argv, text=True))
+    ours = _read_lock((CHECKOUT / LOCK).read_text())
+    if dropped := "".join(entry for name, entry in theirs.items() if name not in ours):
+        (source / DROPPED_LIBRARIES).symlink_to(_fetch_libraries(dropped))
+    return source
+
+
+def _read_lock(text: str) -> dict[str, str]:
+    """Returns each library's entries, with their hashes."""
+    entries: dict[str, str] = {}
+    for entry in re.finditer(r"^([\w.-]+)==.*\n(?: .*\n)*", text, re.MULTILINE):
+        entries[entry[1]] = entries.get(entry[1], "") + entry[0]
+    return entries
+
+
+def _fetch_libraries(lock: str) -> Path:
+    """Returns the cached directory with these libraries. It appears whole or not at all."""
+    digest = hashlib.sha256(lock.encode()).hexdigest()[:16]
+    cached = LIBRARIES_CACHE / f"{digest}-{sysconfig.get_config_var('SOABI')}"
+    if cached.is_dir():
+        return cached
+    LIBRARIES_CACHE.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=LIBRARIES_CACHE) as partial:
+        requirements = Path(partial, LOCK)
+        requirements.write_text(lock)
+        target = Path(partial, "libraries")
+        installer = [sys.executable, "-I", CHECKOUT / "packaging" / "install.py"]
+        options = ["--quiet", "--require-hashes", "--target", target, "-r", requirements]
+        subprocess.run([*installer, *options], check=True, timeout=500)
+        try:
+            target.rename(cached)
+        except OSError:
+            if not cached.is_dir():  # otherwise another test was faster
+                raise
+    return cached
+
+
 def install(source, environment):
     """Makes this interpreter import kvtierd and its plugins from ``source``, and the libraries from ours."""
     if not environment.exists():
         venv.create(environment, symlinks=True)
     (site,) = environment.glob("lib/python*/site-packages")
-    paths = [source, *source.glob("plugins/*/src"), sysconfig.get_path("purelib")]
+    paths = [
+        source,
+        *source.glob("plugins/*/src"),
+        sysconfig.get_path("purelib"),
+        *source.glob(DROPPED_LIBRARIES),
+    ]
     (site / "kvtierd.pth").write_text("".join(f"{path}\n" for path in paths))
     return str(environment / "bin" / "python")
 
