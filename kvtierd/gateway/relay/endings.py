@@ -15,13 +15,11 @@ _RETRIED_STATUSES: Final = frozenset({408, 429, 500, 502, 503, 504})
 _RECOMPUTED: Final = re.compile(rb'"stop_(?:reason|sequence)"\s*:\s*"recomputed"')
 _CUT_BY_GUARD: Final = b'{"error": {"type": "kvtierd_answer_cut"'  # the start of the handover guard's error
 _ABORTED: Final = re.compile(rb'"finish_reason"\s*:\s*(?:\{\s*"type"\s*:\s*)?"(?:abort|error)"')
-_FINISHED: Final = re.compile(
-    rb'^data: ?\[DONE\]|"finish_reason"\s*:\s*["{]|"type"\s*:\s*'
+_FINISH_REASON: Final = re.compile(rb'"finish_reason"\s*:\s*["{]')
+_LAST_EVENT: Final = re.compile(
+    rb'^data: ?\[DONE\]|"type"\s*:\s*'
     rb'"(?:message_stop|response\.(?:completed|incomplete)|message-end|transcript\.text\.done)"',
     re.MULTILINE,
-)
-_LAST_EVENT: Final = re.compile(
-    rb'^data: ?\[DONE\]|"(?:message_stop|response\.(?:completed|incomplete))"', re.MULTILINE
 )
 # If a request fails before its first token, vLLM's /v1/completions sends no error, but only the usage and the end.
 _EMPTY_START: Final = re.compile(rb'data: (?:\[DONE\]|\{"id":"cmpl-[^\n]*"choices":\[\],"usage":\{)')
@@ -131,9 +129,11 @@ class StreamJudge:
         """``is_complete``: the body has ended as HTTP requires."""
         if self.failure is not None:
             return self.failure
-        # The event with the usage may follow the one that finishes the answer.
-        has_finished = _FINISHED.search(self._last_lines) or _FINISHED.search(self._earlier_lines)
-        return SERVED if self.has_sent_all or (is_complete and has_finished) else STREAM_BROKEN
+        if self.has_sent_all:
+            return SERVED
+        # Not every engine sends such an event. One with the usage may follow the one that finishes the answer.
+        has_finished = _FINISH_REASON.search(self._earlier_lines + self._last_lines)
+        return SERVED if is_complete and has_finished else STREAM_BROKEN
 
     def _examine(self, lines: bytes) -> bytes:
         start = 0

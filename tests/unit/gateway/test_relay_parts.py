@@ -144,7 +144,7 @@ def test_no_text_of_a_model_makes_a_stream_a_failure(contents):
         ({"type": "message_delta", "delta": {"stop_sequence": "recomputed"}}, 503, False),
         ({"choices": [{"finish_reason": "abort"}]}, 502, False),
         ({"meta_info": {"finish_reason": {"type": "abort"}}}, 502, False),
-        ({"type": "content_block_delta"}, STREAM_BROKEN.status, True),
+        ({"type": "content_block_delta", "text": "message_stop"}, STREAM_BROKEN.status, True),
     ],
 )
 def test_each_way_in_which_a_stream_fails(last, status, passes):
