@@ -32,7 +32,8 @@ def generated_model(size="tiny"):
 def daemon_python(directory):
     if not RELEASE:
         return sys.executable
-    return releases.install(releases.unpack(RELEASE, directory / "source"), directory / "release")
+    source = releases.unpack_with_gateway(RELEASE, directory / "source")
+    return releases.install(source, directory / "release")
 
 
 def vllm_python(memcache, directory):
