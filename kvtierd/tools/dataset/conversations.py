@@ -7,6 +7,7 @@ import json
 from collections.abc import Iterator
 from typing import Any, Final, Literal
 
+from kvtierd.tools.dataset.captures import is_media, with_hashed_media, without_billing_line
 from kvtierd.tools.dataset.forms import (
     MESSAGE_LISTS,
     PROMPT_PARTS,
@@ -145,7 +146,8 @@ def _merge_into_one_request(record: dict[str, Any], skips: Skips, where: str) ->
 
     The chat history is part of the prompt, and is not asked again. The result is empty if those messages have no text.
     """
-    turns = [turn for message in _iter_messages(record) if (turn := _parse_turn(message, skips, where))]
+    messages = _iter_messages(record)
+    turns = [turn for message in messages if (turn := _parse_turn(message, skips, where, keeps_media=True))]
     system = [turn for turn in turns[:1] if turn.role == "system"]
     text = "\n\n".join(turn.text for turn in turns[len(system) :] if turn.text)
     return (*system, Turn("user", text, _parse_delay_seconds(record, skips, where))) if text else ()
@@ -163,9 +165,9 @@ def _with_system_and_tools(
         system = turns[0].text
         turns = turns[1:]
     elif isinstance(record.get("system"), list):
-        system = content_text(record["system"], skips, where)
-    else:
-        system = first_text(record, "system", "system_prompt")
+        system = content_text(without_billing_line(record["system"], skips, where), skips, where)
+    elif system := first_text(record, "system", "system_prompt"):
+        system = without_billing_line(system, skips, where)
     text = "\n\n".join(filter(None, (system, tools_text(record, skips, where))))
     return (Turn("system", text), *turns) if text else turns
 
@@ -216,7 +218,7 @@ def _parse_turns(record: dict[str, Any], skips: Skips, where: str) -> tuple[Turn
     return tuple(turns)
 
 
-def _parse_turn(message: Any, skips: Skips, where: str) -> Turn | None:
+def _parse_turn(message: Any, skips: Skips, where: str, *, keeps_media: bool = False) -> Turn | None:
     """Returns the message as a turn, or counts a skip and returns ``None``. Only an answer may be empty.
 
     A tool's result becomes a user turn, and a tool call an answer. An unknown role is skipped.
@@ -229,7 +231,9 @@ def _parse_turn(message: Any, skips: Skips, where: str) -> Turn | None:
     if role is None:
         skips.add(f"a message from {name!r} was left out", where)
         return None
-    text = message_text(message, skips, where)
+    if role == "system" and "content" in message:
+        message = message | {"content": without_billing_line(message["content"], skips, where)}
+    text = message_text(message, skips, where, keeps_media=keeps_media)
     if role == "assistant":
         return Turn(role, text if text.strip() else "")
     if not text.strip():
@@ -293,10 +297,10 @@ def _parse_token_count(value: Any) -> int | None:
 # Ids of calls and marks such as ``cache_control`` are left out, as most chat templates do.
 
 
-def message_text(message: dict[str, Any], skips: Skips, where: str) -> str:
+def message_text(message: dict[str, Any], skips: Skips, where: str, *, keeps_media: bool = False) -> str:
     """Returns a message's content followed by its tool calls. Reasoning is left out and counted in ``skips``."""
     content = message.get("value", message.get("content", message.get("text")))
-    texts = [content_text(content, skips, where)]
+    texts = [content_text(content, skips, where, keeps_media=keeps_media)]
     for call in _as_list(message.get("tool_calls") or message.get("function_call")):
         function = call.get("function", call) if isinstance(call, dict) else call
         texts.append(_format_tool_call(function, skips, where))
@@ -305,10 +309,11 @@ def message_text(message: dict[str, Any], skips: Skips, where: str) -> str:
     return "\n".join(filter(None, texts))
 
 
-def content_text(content: Any, skips: Skips, where: str) -> str:
+def content_text(content: Any, skips: Skips, where: str, *, keeps_media: bool = False) -> str:
     """Returns content as text: a string unchanged, a list's parts concatenated, an untyped object as JSON.
 
-    Tool calls and results are included. Other parts without text, such as images, are dropped and counted in ``skips``.
+    Tool calls and results are included, and with ``keeps_media`` pictures and the like as JSON. Other parts without text
+    are dropped and counted in ``skips``.
     """
     if isinstance(content, str):
         return content
@@ -318,22 +323,23 @@ def content_text(content: Any, skips: Skips, where: str) -> str:
     for part in _as_list(content):
         is_result = isinstance(part, dict) and part.get("type") == "tool_result"
         parts += _as_list(part.get("content")) if is_result else [part]
-    return "".join(_part_text(part, skips, where) for part in parts)
+    return "".join(_part_text(part, skips, where, keeps_media) for part in parts)
 
 
 def tools_text(record: dict[str, Any], skips: Skips, where: str) -> str:
     """Returns the definitions of a record's tools as JSON, one per line, without ``cache_control``."""
-    lines = []
-    for tool in _as_list(record.get("tools") or record.get("functions")):
-        definition = tool
-        if isinstance(tool, dict):
-            definition = {key: value for key, value in tool.items() if key != "cache_control"}
-        lines.append(_as_text(definition, skips, where))
-    return "\n".join(lines)
+    tools = _as_list(record.get("tools") or record.get("functions"))
+    return "\n".join([_as_text(_without_cache_mark(tool), skips, where) for tool in tools]) if tools else ""
 
 
-def _part_text(part: Any, skips: Skips, where: str) -> str:
-    """Returns the text of a text part or tool call. Counts a skip and returns "" for any other part."""
+def _without_cache_mark(value: Any) -> Any:
+    if not isinstance(value, dict):
+        return value
+    return {key: member for key, member in value.items() if key != "cache_control"}
+
+
+def _part_text(part: Any, skips: Skips, where: str, keeps_media: bool) -> str:
+    """Returns the text of a text part, tool call or kept picture. Counts a skip and returns "" for any other part."""
     if isinstance(part, str):
         return part
     if isinstance(part, dict):
@@ -341,6 +347,8 @@ def _part_text(part: Any, skips: Skips, where: str) -> str:
             return text
         if part.get("type") == "tool_use":
             return _format_tool_call(part, skips, where)
+        if keeps_media and is_media(part):
+            return with_hashed_media(_as_text(_without_cache_mark(part), skips, where))
     skips.add("a part of a message that is not text was left out", where)
     return ""
 

@@ -85,8 +85,16 @@ def use_input_as_prompt(record: dict[str, Any]) -> dict[str, Any]:
     Text becomes ``prompt`` and messages become ``body``, in a copy without null fields. Numeric text is no prompt.
     Text keeps a null among ``PROMPT_PARTS``, so that it is counted like an empty one.
 
+    The ``instructions`` and ``input`` of a request to ``/v1/responses`` become the ``messages`` of its ``body``.
+
     ``detect_form`` does not know this field, since it also tells requests from the objects around and inside them.
     """
+    body = record.get("body")
+    if "input" not in record and not (isinstance(body, dict) and "input" in body):
+        return record
+    request = merge_request_body(record)
+    if _is_responses_request(request):
+        return request | {"body": {"messages": _list_responses_messages(request)}}
     if "input" not in record:
         return record
     filled = {field: value for field, value in record.items() if value is not None}
@@ -99,6 +107,38 @@ def use_input_as_prompt(record: dict[str, Any]) -> dict[str, Any]:
         case [{"role": _}, *_] as messages:
             return filled | {"body": {"messages": messages}}
     return record
+
+
+def _is_responses_request(request: dict[str, Any]) -> bool:
+    """Returns whether a record with an ``input`` was sent to ``/v1/responses``. Embeddings have that field too."""
+    if not isinstance(request["input"], str | list) or detect_form(request) is not None:
+        return False
+    is_captured = isinstance(request.get("body"), dict)
+    has_instructions = bool(first_text(request, "instructions"))
+    if not is_captured:
+        return has_instructions and "model" in request
+    has_items = isinstance(request["input"], list) and any(isinstance(i, dict) for i in request["input"])
+    path = first_text(request, "path", "url").partition("?")[0]
+    return has_instructions or has_items or path.endswith("/responses")
+
+
+def _list_responses_messages(request: dict[str, Any]) -> list[Any]:
+    """Returns the instructions and the input of such a request as the messages of a chat."""
+    instructions = first_text(request, "instructions")
+    messages: list[Any] = [{"role": "system", "content": instructions}] if instructions else []
+    if isinstance(request["input"], str):
+        return [*messages, {"role": "user", "content": request["input"]}]
+    for item in request["input"]:
+        match item:
+            case {"type": "function_call"}:
+                messages.append({"role": "assistant", "function_call": item})
+            case {"type": "function_call_output", "output": output}:
+                messages.append({"role": "tool", "content": output})
+            case {"type": "reasoning"}:
+                messages.append({"role": "assistant", "reasoning": item})
+            case _:
+                messages.append(item)
+    return messages
 
 
 def build_prompt(record: dict[str, Any], form: Form) -> str:
