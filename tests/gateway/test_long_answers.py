@@ -75,7 +75,7 @@ def wait_past_the_short_drain(node):
     wait_until(lambda: node.status().draining_restarts, 30, "a restart drains its engine")
     (draining,) = node.status().draining_restarts
     time.sleep(2 * SHORT_SECONDS)
-    assert f"the restart of {draining.unit} waits: " in kvtierctl(node, "status")
+    assert f"the restart of {draining.unit.removeprefix('kvtier-')} waits: " in kvtierctl(node, "status")
     return draining.unit
 
 
