@@ -72,7 +72,7 @@ def _make_value_writer(field: Any) -> _Convert:
     if field.type == FieldDescriptor.TYPE_STRING:
         return _escape_invalid_utf8
     if field.message_type is None:
-        return _keep
+        return unchanged
 
     def write_record(value: object) -> Any:
         return value if isinstance(value, Message) else _collect_fields(field.message_type, (value,), {})
@@ -84,7 +84,8 @@ def _escape_invalid_utf8(text: str) -> str:
     return text if text.isascii() else text.encode(errors="backslashreplace").decode()
 
 
-def _keep(value: Any) -> Any:
+def unchanged(value: Any) -> Any:
+    """Returns the value, for a field that needs no conversion."""
     return value
 
 
@@ -132,7 +133,7 @@ def _make_converter(hint: Any) -> _Convert:
     if issubclass(hint, enum.Enum):
         return typing.cast("_Convert", hint)
     if issubclass(hint, str | bytes | int | float | Message):
-        return _keep
+        return unchanged
     return functools.partial(from_message, hint)
 
 

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
-from kvtierd.base.messages import is_map
+from kvtierd.base.messages import is_map, unchanged
 from kvtierd.base.sanitize import to_printable_line
 from kvtierd.cluster.peers.facts import MAX_DISPROVED, MAX_FAILED_VALUES, MAX_INCIDENTS, MAX_PROOF_CHARS
 from kvtierd.cluster.peers.marks import MAX_MARK_CHARS, MAX_MARK_MODELS, MAX_MARK_NUMBER
@@ -191,7 +191,7 @@ def _list_rules(descriptor: Any, max_chars: int, *, is_received: bool) -> list[C
         limit = limits.get(field.name, Limit())
         if is_map(field):
             bound_key, bound_value = (
-                _make_bound(part, limit, max_chars, is_received) or _keep
+                _make_bound(part, limit, max_chars, is_received) or unchanged
                 for part in field.message_type.fields
             )
             rules.append(functools.partial(_bound_map, field.name, limit.items, bound_key, bound_value))
@@ -199,7 +199,7 @@ def _list_rules(descriptor: Any, max_chars: int, *, is_received: bool) -> list[C
             apply = functools.partial(_apply_limits, max_chars=max_chars, is_received=is_received)
             rules.append(functools.partial(_bound_messages, field, limit.items, apply))
         elif field.is_repeated:
-            bound = _make_bound(field, limit, max_chars, is_received) or _keep
+            bound = _make_bound(field, limit, max_chars, is_received) or unchanged
             rules.append(functools.partial(_bound_list, field.name, limit.items, bound))
         elif bound_scalar := _make_bound(field, limit, max_chars, is_received):
             rules.append(functools.partial(_bound_scalar, field.name, bound_scalar))
@@ -221,10 +221,6 @@ def _make_bound(field: Any, limit: Limit, max_chars: int, is_received: bool) -> 
         return None
     largest = limit.impossible_above or sys.float_info.max
     return functools.partial(_check_number, field.full_name.removeprefix(f"{field.file.package}."), largest)
-
-
-def _keep(value: Any) -> Any:
-    return value
 
 
 def _check_number(name: str, largest: float, value: float) -> float:
