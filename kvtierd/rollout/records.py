@@ -4,19 +4,50 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterable
+from typing import Annotated
 
-from pydantic import BaseModel, Field
+from pydantic import BaseModel, Field, ValidatorFunctionWrapHandler, WrapValidator
 
 from kvtierd.cluster.peers.facts import MAX_DISPROVED, MAX_FAILED_VALUES, Attempt
 from kvtierd.rollout import halts
 from kvtierd.rollout.edits import UnappliedEdit
-from kvtierd.rollout.revision import UNREADABLE, Change, Revision, change_between, is_mere_rename
+from kvtierd.rollout.revision import (
+    CONTENT_KEYS,
+    HIDDEN,
+    UNREADABLE,
+    Change,
+    Revision,
+    change_between,
+    is_mere_rename,
+)
 from kvtierd.rollout.turn import SAME_REVISION_STAGES, Absence, Stage, tries_only_upgrade
 
 MAX_FAILED = 4  # attempts of a unit
 MAX_REMOVED = 8  # units
 MAX_CAUSE_CHARS = 300
 MAX_FORMER_VALUES = 64  # of a unit
+
+
+def _read_attempt(stored: object, validate: ValidatorFunctionWrapHandler) -> Attempt:
+    """Returns a stored attempt. If the file does not say which values are hidden, all but weights and image are."""
+    attempt: Attempt = validate(stored)
+    if not isinstance(stored, dict) or "hidden_keys" in stored or not attempt.change:
+        return attempt
+    keys = sorted(key for key, value in attempt.values.items() if value and key not in CONTENT_KEYS)
+    # Where no values were recorded, any may have gone into ``change``.
+    return dataclasses.replace(attempt, hidden_keys=tuple(keys) if attempt.values else (HIDDEN,))
+
+
+def _read_revision(stored: object, validate: ValidatorFunctionWrapHandler) -> Revision:
+    """Returns a stored revision. If the file does not say which values are hidden, all settings and options are."""
+    revision: Revision = validate(stored)
+    if not isinstance(stored, dict) or "hidden_names" in stored:
+        return revision
+    names = sorted(revision.values | (revision.contents.options or {}))
+    return revision.model_copy(update={"hidden_names": tuple(names)})
+
+
+_OwnAttempt = Annotated[Attempt, WrapValidator(_read_attempt)]
 
 
 class UnitRolloutRecord(BaseModel):
@@ -38,13 +69,13 @@ class UnitRolloutRecord(BaseModel):
 
     good: Revision | None = None
     good_instance: str | None = None
-    starting: Revision | None = None
+    starting: Annotated[Revision, WrapValidator(_read_revision)] | None = None
     last_instance: str | None = None
     runs_old: bool = False
-    attempt: Attempt | None = None
+    attempt: _OwnAttempt | None = None
     begun: bool = False
-    failed: list[Attempt] = Field(default_factory=list)
-    last_change: Attempt | None = None
+    failed: list[_OwnAttempt] = Field(default_factory=list)
+    last_change: _OwnAttempt | None = None
     clients_instance: str | None = None
     applied: str = ""
     edit: UnappliedEdit | None = None
