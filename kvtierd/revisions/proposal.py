@@ -21,6 +21,8 @@ from kvtierd.revisions.model import (
     Progress,
 )
 from kvtierd.revisions.order import has_ended
+from kvtierd.settings.quoting import hidden_in_tables
+from kvtierd.settings.syntax import SyntaxFault, parse_toml
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -62,15 +64,33 @@ class Head:
         )
         return self.revision.content if has_passed else self.revision.earlier
 
-    @property
-    def known_files(self) -> tuple[str, ...]:
-        """The digests of the files that revisions have brought or replaced so far."""
+    def list_known_files(self, content: Content) -> tuple[str, ...]:
+        """Returns the digests of the files that revisions have brought or replaced, for a revision with this content.
+
+        A digest confirms guesses, and also reaches hosts that join later. So the list begins anew when a hidden value
+        is no longer in the texts that go with it.
+        """
         if self.revision is None:
             return ()
+        proven = self.proven
+        hidden_before = _find_hidden_values(self.revision.content, self.revision.earlier)
+        loses_hidden_value = not hidden_before <= _find_hidden_values(content, proven)
+        if loses_hidden_value:
+            # Until a revision has passed its trial, hosts still have the file from before the first one.
+            return self.revision.known_files if proven.text is None else (digest_of(proven.text),)
         text = self.revision.content.text
         newest = [] if text is None else [digest_of(text)]
         older = [digest for digest in self.revision.known_files if digest not in newest]
         return (*older, *newest)[-MAX_KNOWN_FILES:]
+
+
+def _find_hidden_values(*contents: Content) -> set[str]:
+    """Returns what may be a secret in the texts. A text that is not TOML counts as a whole."""
+    hidden = set[str]()
+    for text in filter(None, (content.text for content in contents)):
+        tables = parse_toml(text.removeprefix("\ufeff"))
+        hidden.update([text] if isinstance(tables, SyntaxFault) else hidden_in_tables(tables))
+    return hidden
 
 
 def is_signed_already(head: Head, text: str | None, previews: Mapping[str, Preview]) -> bool:

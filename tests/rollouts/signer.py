@@ -102,7 +102,7 @@ class Signer:
             content=content,
             earlier=head.proven,
             is_rollback=is_rollback,
-            known_files=head.known_files,
+            known_files=head.list_known_files(content),
             limits=Thresholds(
                 TIMEOUT_SECONDS, window_seconds, 0, 30, 0.01, 1.5, 0.1, timeout_follows_starts=True
             ),

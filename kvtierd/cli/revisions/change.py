@@ -166,7 +166,7 @@ class _ClusterChange:
             earlier=head.proven,
             is_rollback=is_rollback,
             is_private=not can_operators_read(self.file),
-            known_files=head.known_files,
+            known_files=head.list_known_files(content),
             limits=options.limits,
             takes_back=options.takes_back,
             drops_own_edits=options.force,

@@ -41,6 +41,44 @@ def test_later_an_edit_stays_an_edit_though_most_hosts_have_it():
     assert refusal(draft, rolled_back_by_hand).stable_code == "revision.own-edits"
 
 
+def with_variable(value, size=1):
+    return f"pool.dram = '{size}GiB'\n[[engine]]\nname = 'e'\nenv.UPLOAD = '{value}'\n"
+
+
+def sign_in_turn(*texts, has_passed=True):
+    """Returns the last of the revisions that bring these texts to hosts which all had ``OLD``."""
+    head = Head()
+    for number, text in enumerate(texts, 1):
+        content = Content(number=number, text=text)
+        draft = make_revision(
+            0, content=content, earlier=head.proven, known_files=head.list_known_files(content)
+        )
+        revision = complete_revision(draft, number, hosts(head.proven.text or OLD), [])
+        head = Head(number, revision, (Progress(is_past_trial=has_passed),))
+    return head.revision
+
+
+def test_a_revision_has_no_digest_of_a_hidden_value_that_its_texts_lack():
+    first = with_variable("hunter2")
+    beside_its_text = sign_in_turn(first, with_variable("hunter3"))
+    # The control: such a digest tells the right guess from a wrong one.
+    assert digest_of(first) in beside_its_text.known_files
+    assert digest_of(with_variable("letmein")) not in beside_its_text.known_files
+    assert beside_its_text.earlier.text == first
+    later = sign_in_turn(first, with_variable("hunter3"), with_variable("hunter3", size=2))
+    assert later.known_files == (digest_of(later.earlier.text),)
+
+
+def test_older_files_stay_known_while_the_hidden_values_stay():
+    texts = [with_variable("hunter2", size) for size in (1, 2, 3, 4)]
+    assert sign_in_turn(*texts).known_files == tuple(map(digest_of, (OLD, *texts[:-1])))
+
+
+def test_the_hosts_own_file_stays_known_when_the_first_revision_is_corrected():
+    corrected = sign_in_turn(with_variable("hunter2"), with_variable("hunter3"), has_passed=False)
+    assert corrected.known_files == (digest_of(OLD),)
+
+
 def test_one_refusal_stops_all_hosts_but_a_host_that_allows_no_revisions_stops_none():
     closed = Preview(obstacle=Obstacle(code=NOT_ALLOWED, message="closed"))
     refusing = Preview(obstacle=Obstacle(code="plan.refused", message="no such card"))
