@@ -14,6 +14,7 @@ from pydantic import Field, model_validator
 
 from kvtierd.base.frozen import computed_once
 from kvtierd.base.problems import Problem, ProblemKind
+from kvtierd.base.secrets.files import MASK
 from kvtierd.base.secrets.redact import Redactor, secrets_in
 from kvtierd.plan.model_cache import PoolSupport
 from kvtierd.plan.record import Record
@@ -738,7 +739,7 @@ class NodePlan(Record):
     def shown(self) -> Self:
         """Returns a copy that may leave the host: ``hidden_values`` and whatever looks like a secret are masked.
 
-        The copy has no failover plans.
+        So are the digests that they may have gone into. The copy has no failover plans.
         """
         values = self.model_dump(mode="json")
         # Field by field, since a hidden value may be a word that also occurs in a unit's id or kind.
@@ -752,8 +753,19 @@ class NodePlan(Record):
         for unit, texts in zip(units, unit_texts, strict=True):
             unit.pop("hidden_values", None)
             unit.update(texts)
+        for spec, unit in zip(self.units, units, strict=True):
+            if self.hidden_values or spec.masked_values:
+                _mask_digests(unit)
         for file, texts in zip(files, mask([{"content": file["content"]} for file in files]), strict=True):
             file.update(texts)
         for remark in (*values["notes"], *values["refusals"]):
             remark |= {name: mask(text) for name, text in remark.items() if name != "code"}
         return self.model_validate(Redactor()(values))
+
+
+def _mask_digests(unit: dict[str, Any]) -> None:
+    """Masks, in a dumped unit, the digests of its files, command and options, since they confirm guesses."""
+    keys = unit.get("kv_keys", {})
+    for table, name in ((unit, "files_digest"), (unit, "earlier_digest"), (keys, "options")):
+        if table.get(name):
+            table[name] = MASK

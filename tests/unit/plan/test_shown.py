@@ -39,3 +39,36 @@ def test_secrets_of_a_unit_are_not_shown_and_the_plan_still_has_them():
     # What kvtierctl verify and bench read.
     names = ("id", "talk", "metrics_url", "plugin", "ports", "secret_files", "readiness", "uses_pool")
     assert [getattr(shown, name) for name in names] == [getattr(planned, name) for name in names]
+
+
+def plan_with(value, *, in_files):
+    """Returns a plan that has the value in MemCache's files, or else in an option that shapes the KV."""
+    if in_files:
+        meta = {"conf": {"ock.mmc.zmq.private_key": value.ljust(40, "k")}}
+        return plan(configured(meta=meta, engine=[engine()]), host("a2-8cards"), {"fake": FakeDriver()})
+    settings = load_settings(Path("tests/fixtures/plans/single-host-a2.toml"), {})
+    (first,) = settings.engine
+    changed = first.model_copy(update={"args": first.args | {"hf-overrides": {"upload": value}}})
+    return plan_for(settings.model_copy(update={"engine": (changed,)}), host("a2-8cards"), load_plugins())
+
+
+def as_upgraded(made):
+    units = tuple(unit.model_copy(update={"earlier_digest": unit.digest}) for unit in made.units)
+    return made.model_copy(update={"units": units})
+
+
+@pytest.mark.parametrize(
+    ("in_files", "read_digest"),
+    [
+        (True, lambda unit: unit.files_digest),
+        (False, lambda unit: unit.earlier_digest),
+        (False, lambda unit: unit.kv_keys and unit.kv_keys.options),
+    ],
+    ids=["files", "command", "options in the keys"],
+)
+def test_no_digest_in_a_shown_plan_confirms_a_guess(in_files, read_digest):
+    plans = [as_upgraded(plan_with(value, in_files=in_files)) for value in ("hunter2", "hunter2", "letmein")]
+    # The control: the plan's own digests tell the right guess from a wrong one.
+    real, right_guess, wrong_guess = [list(map(read_digest, made.units)) for made in plans]
+    assert right_guess == real != wrong_guess
+    assert plans[0].shown() == plans[2].shown()
