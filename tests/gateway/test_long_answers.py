@@ -90,14 +90,19 @@ def test_a_planned_restart_waits_for_long_answers_and_an_urgent_one_does_not(nod
     wait_until(lambda: not node.status().pending_restarts, 60, node.describe)
     wait_for_workers(node, 2)
 
+    with held_streams(node) as errors:
+        said = kvtierctl(node, "rollback", "--yes", "--wait")
+    assert errors != []
+    assert "a rollback waits no longer" in said
+    wait_for_workers(node, 2)
+
     # A change that is taken back during the wait restarts nothing.
     with held_streams(node) as errors:
         node.write_env({"CHANGE": "2"})
         kvtierctl(node, "apply")
         unit = wait_past_the_short_drain(node)
         pid = node.pid(unit)
-        node.write_env({"CHANGE": "1"})
-        kvtierctl(node, "apply", "--wait", "--window", "0")
+        kvtierctl(node, "rollback", "--yes", "--wait")
         wait_for_workers(node, 2)
     assert (errors, node.pid(unit)) == ([], pid)
 
@@ -105,9 +110,3 @@ def test_a_planned_restart_waits_for_long_answers_and_an_urgent_one_does_not(nod
     with held_streams(node) as errors:
         kvtierctl(node, "restart", "ref", "--now")
     assert errors != []
-    wait_for_workers(node, 2)
-
-    with held_streams(node) as errors:
-        said = kvtierctl(node, "rollback", "--yes", "--wait")
-    assert errors != []
-    assert "a rollback waits no longer" in said
