@@ -101,7 +101,8 @@ def endpoint_notes(status: EndpointStatus, node_name: str, drain_actions: Sequen
             " a gate that stays full turns itself off, and a crash of the MetaService then empties the pool"
         )
     if gate.outdated_lists:
-        cause = ", since that thread is behind" if is_busy else " that the reuse gate found too slow"
+        # The load is a mean, so at the start of an overload it does not tell whose delay this is.
+        cause = ", since that thread is behind" if is_busy else ", whose removals were not confirmed in time"
         providers = pluralize(gate.outdated_lists, "provider")
         notes.append(f"a crash of the MetaService now would drop the blocks of {providers}{cause}")
     return notes

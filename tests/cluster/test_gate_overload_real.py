@@ -1,6 +1,7 @@
 """Saves beyond what the reuse gate's thread carries, with real daemons, endpoints and MetaService.
 
-Two cores cannot fill that thread, so it is made ten times slower, and a tenth of 496 simulated providers save at once.
+Two cores cannot fill that thread, so each grant is made to take 20 ms, and a tenth of 496 simulated providers save at once.
+That time is the same on every processor: a slower thread would not answer the daemon within its 3 s.
 """
 
 import asyncio
@@ -26,15 +27,17 @@ WRITERS = 51
 OWN_KEYS = [f"own-{number}" for number in range(16)]
 SLOW_GATE = """
 import os, time
+from kvtierd.endpoint.gate.outbox import Side
 from kvtierd.endpoint.gate.reuse import ReuseGate
+from kvtierd.memcache.framing import OPCODE_AT, WRITE_OPCODES
 
 receive = ReuseGate.receive
 
-def receive_slowly(*arguments):
-    began = time.thread_time()
-    receive(*arguments)
-    until = began + 10 * (time.thread_time() - began)
-    while time.thread_time() < until and os.path.exists({switch!r}):
+def receive_slowly(gate, link, sender, frame, now):
+    until = time.monotonic() + 0.02
+    receive(gate, link, sender, frame, now)
+    is_grant = sender is Side.SERVER and frame[OPCODE_AT] in WRITE_OPCODES
+    while is_grant and time.monotonic() < until and os.path.exists({switch!r}):
         pass
 
 ReuseGate.receive = receive_slowly
@@ -122,7 +125,7 @@ def test_an_overloaded_gate_steps_aside_without_a_refused_save_and_a_crash_then_
 
         assert (counts["refused keys"], counts["stale grants"]) == (0, 0)
         assert InOrder("thread on the master a", "turns itself off") in list(notes)
-        assert not [note for note in notes if "too slow" in note]
+        assert InOrder("would drop the blocks", "since that thread is behind") in list(notes)
         assert on_master["problems"] == [InOrder("turned itself off", "master a", "restart endpoint")]
         assert on_follower["problems"] == [InOrder("master a", "turned itself off")]
         assert "tier.saves-refused" not in full_pool.event_kinds(master)

@@ -71,7 +71,7 @@ async def test_a_busy_gate_is_a_note_that_names_the_master_and_blames_no_provide
         InOrder("97 providers", "that thread is behind"),
     ]
     _, notes = await lab.sample(gate={"on": True, "load": 0.1, "outdated_lists": 1})
-    assert notes == [InOrder("1 provider", "too slow")]
+    assert notes == [InOrder("1 provider", "not confirmed in time")]
 
 
 async def test_a_gate_that_has_stepped_aside_says_how_it_comes_back(lab):
