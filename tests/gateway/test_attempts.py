@@ -10,6 +10,7 @@ import time
 import pytest
 from kvtierd_vllm.handover_guard import cuts
 
+from kvtierd.gateway.relay.endings import NO_ANSWER, StreamJudge
 from kvtierd.gateway.relay.link import SILENT_SECONDS
 from tests.support.netns_lab import NetLab, why_not
 from tests.support.relay_lab import DRIVER, END, Gateway, events, whole
@@ -119,6 +120,22 @@ def test_an_answer_that_is_cut_each_time_is_an_error_unless_the_client_stops_at_
     assert (status, json.loads(answer)["error"]["code"], len(gateway.engine.bodies)) == (503, "answer_cut", 5)
     status, answer, _ = ask(gateway, stop=["recomputed"])
     assert (status, json.loads(answer)) == (200, CUT)
+
+
+@pytest.mark.parametrize(
+    ("opening", "end"),
+    [
+        (b'{"choices":[{"delta":{"role":"assistant","content":""},"finish_reason":null}]}', b"[DONE]"),
+        (b'{"type":"message_start"}', b'{"type":"message_delta","usage":{"output_tokens":0}}'),
+    ],
+    ids=["chat", "messages"],
+)
+def test_a_stream_that_ends_right_after_its_opening_has_failed(opening, end):
+    empty, answered = StreamJudge(), StreamJudge()
+    opening, token, end = (b"data: %b\n\n" % data for data in (opening, b"{}", end))
+
+    assert [empty.pass_on(opening), empty.pass_on(end), empty.failure] == [opening, b"", NO_ANSWER]
+    assert [answered.pass_on(opening + token), answered.pass_on(end)] == [opening + token, end]
 
 
 def test_the_guard_is_asked_for_cuts_and_those_use_no_attempt_up(gateway):

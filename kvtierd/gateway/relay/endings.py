@@ -21,8 +21,11 @@ _LAST_EVENT: Final = re.compile(
     rb'"(?:message_stop|response\.(?:completed|incomplete)|message-end|transcript\.text\.done)"',
     re.MULTILINE,
 )
-# If a request fails before its first token, vLLM's /v1/completions sends no error, but only the usage and the end.
-_EMPTY_START: Final = re.compile(rb'data: (?:\[DONE\]|\{"id":"cmpl-[^\n]*"choices":\[\],"usage":\{)')
+# If a request fails before its first token, vLLM streams no error on most routes: the end follows the opening.
+_OPENING: Final = re.compile(rb'"delta":\{"role":"assistant","content":""\}|"type":"message_start"')
+_EMPTY_END: Final = re.compile(
+    rb'^data: \[DONE\]|"choices":\[\],"usage":\{|"message_delta".*"output_tokens":0'
+)
 _read_event: Final = FieldReader(["error", "type", "object", "code"]).read
 _CLIENTS_MISTAKES: Final = ("invalid_request_error", "BadRequestError")
 
@@ -98,11 +101,12 @@ class StreamJudge:
         is_cut: The rest of the stream must not reach the client, who would take half an answer for a whole one.
     """
 
-    __slots__ = ("_earlier_lines", "_last_lines", "_stops_at_mark", "failure", "is_cut")
+    __slots__ = ("_earlier_lines", "_is_opening", "_last_lines", "_stops_at_mark", "failure", "is_cut")
 
     def __init__(self, *, stops_at_mark: bool = False) -> None:
         self.failure: Ending | None = None
         self.is_cut = False
+        self._is_opening = True
         self._stops_at_mark = stops_at_mark
         self._last_lines = self._earlier_lines = b""
 
@@ -110,11 +114,8 @@ class StreamJudge:
         """Takes whole lines, and returns those that the client may get. This runs for each token."""
         if self.is_cut:
             return b""
-        if b'"error"' in lines or b'"recomputed"' in lines or b'"abort"' in lines:
+        if self._is_opening or b'"error"' in lines or b'"recomputed"' in lines or b'"abort"' in lines:
             lines = self._examine(lines)
-        if not self._last_lines and _EMPTY_START.match(lines):
-            self._cut(NO_ANSWER)
-            return b""
         if b"data:" in lines:
             self._earlier_lines = self._last_lines
             self._last_lines = lines
@@ -152,6 +153,10 @@ class StreamJudge:
             self.failure = error
         elif cut := _find_cut(line, stops_at_mark=self._stops_at_mark):
             self._cut(cut)
+        elif self._is_opening and _EMPTY_END.search(line):
+            self._cut(NO_ANSWER)
+        opens = _OPENING.search(line) is not None and _FINISH_REASON.search(line) is None
+        self._is_opening = self._is_opening and opens
 
     def _cut(self, ending: Ending) -> None:
         self.failure = ending
