@@ -1,146 +1,140 @@
-"""What the gateway costs beside a direct connection and beside that of the previous release, at 1 and 1,000 streams.
-
-The engine is a mock that sends a token every 20 ms, so that each token is an event of its own, as from a real one.
-"""
+"""What the gateway costs beside that of 0.7.0, SMG alone and nginx, and what large bodies do to it."""
 
 from __future__ import annotations
 
+import argparse
 import asyncio
+import collections
 import contextlib
-import json
-import multiprocessing
-import resource
+import inspect
+import random
 import statistics
-import tempfile
-import time
-from collections.abc import Iterator
-from pathlib import Path
-from unittest import mock
+from collections.abc import AsyncIterator, Mapping, Sequence
+from typing import Final
 
-import aiohttp
-import psutil
 import uvloop
-from aiohttp import web
 
+from bench.proxies.contenders import OURS, RELEASE, SMG, Contender, Contenders, list_names
+from bench.proxies.large_bodies import large_body_rows
+from bench.proxies.streams import MockEngines
+from bench.proxies.wire import PATIENCE_SECONDS, Client, encode_chat
 from bench.report import Row, report_and_exit
-from kvtierd.base.releases import PREVIOUS_RELEASE
-from kvtierd.plan.gateway import Worker
-from kvtierd.workload.demo import free_ports
-from tests.support.relay_lab import DRIVER, Gateway
-from tests.support.releases import install, unpack
 
-TOKEN_SECONDS = 0.02
-TOKENS = 250
-PAIRS = 500
-MAX_ADDED_MS = 2.0
-MIN_TOKEN_RATIO = 0.7
-MESSAGES = [{"role": "user", "content": "a word " * 500}]
-_CHOICE = {"index": 0, "delta": {"content": " word"}, "logprobs": None, "finish_reason": None}
-_CHUNK = {"id": "chatcmpl-" + "0" * 32, "object": "chat.completion.chunk", "created": 1, "model": "m"}
-EVENT = f"data: {json.dumps(_CHUNK | {'choices': [_CHOICE]})}\n\n".encode()
-END = EVENT.replace(b'"finish_reason": null', b'"finish_reason": "stop"') + b"data: [DONE]\n\n"
+PARTS: Final = ("streams", "requests", "bodies")
+ROUNDS: Final = 5
+STEPS_BY_STREAMS: Final = {1: 200, 1000: 20}
+REQUESTS_BY_KILOBYTES: Final = {4: 100, 400: 24}  # in each round
+TURNS: Final = 4
+MESSAGE_CHARS: Final = 1850  # with its escapes and its role, about 2 kB
+DIRECT: Final = "direct"
+
+MIN_EVENT_RATIOS: Final = {1000: {RELEASE: 1.7, SMG: 1.0}}  # by streams
+MAX_CPU_RATIOS: Final = {400: {SMG: 0.4}}  # by kB
+MAX_TTFT_RATIOS: Final = {4: {SMG: 1.5}, 400: {SMG: 0.5}}
+
+Samples = dict[str, list[float]]
 
 
-async def answer(request: web.Request) -> web.StreamResponse:
-    if request.method == "GET":
-        status = 200 if request.path in {"/health", "/v1/models"} else 404
-        return web.json_response({"data": [{"id": "m", "owned_by": "vllm"}]}, status=status)
-    tokens = (await request.json())["max_tokens"]
-    stream = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
-    await stream.prepare(request)
-    for _ in range(tokens - 1):
-        await stream.write(EVENT)
-        await asyncio.sleep(TOKEN_SECONDS)
-    await stream.write_eof(END)
-    return stream
+def make_row(
+    what: str, figures: Mapping[str, float], bounds: Mapping[str, float], *, at_least: bool = False
+) -> Row:
+    measured = ", ".join(f"{name} {figure:.3g}" for name, figure in figures.items())
+    bound = ", ".join(f"{'>=' if at_least else '<='} {ratio:g} x {name}" for name, ratio in bounds.items())
+    limits = [ratio * figures[name] for name, ratio in bounds.items()]
+    holds = all(figures[OURS] >= limit if at_least else figures[OURS] <= limit for limit in limits)
+    return Row(what, measured, bound, holds)
 
 
-def serve_engine(port: int) -> None:
-    app = web.Application()
-    app.router.add_route("*", "/{path:.*}", answer)
-    web.run_app(app, host="127.0.0.1", port=port, backlog=4096, print=None, loop=uvloop.new_event_loop())
+def shuffle(gateways: Mapping[str, Contender]) -> list[tuple[str, Contender]]:
+    return random.sample(list(gateways.items()), len(gateways))
 
 
-async def chat(session: aiohttp.ClientSession, url: str, tokens: int) -> float:
-    """Returns the milliseconds to the first token."""
-    body = {"model": "m", "messages": MESSAGES, "stream": True, "max_tokens": tokens}
-    began = time.perf_counter()
-    async with session.post(f"{url}/v1/chat/completions", json=body) as response:
-        first = await response.content.readany()
-        milliseconds = 1000 * (time.perf_counter() - began)
-        text = first + await response.content.read()
-    assert text.count(b" word") == tokens, text[-200:]
-    return milliseconds
+async def measure_event_rate(engines: MockEngines, gateway: Contender, streams: int, steps: int) -> float:
+    """Returns the thousands of events for a CPU second."""
+    async with engines.hold_streams(gateway.port, streams):
+        began_seconds = gateway.cpu_seconds()
+        for _ in range(steps):
+            await engines.step()
+        return streams * steps / 1000 / (gateway.cpu_seconds() - began_seconds)
 
 
-def cpu_seconds(process: psutil.Process) -> float:
-    """Of all threads below the process. The scheduler's figure is finer than the ticks of ``cpu_times``."""
-    members = [process, *process.children(recursive=True)]
-    files = [file for each in members for file in Path(f"/proc/{each.pid}/task").glob("*/schedstat")]
-    return sum(int(file.read_text().split()[0]) for file in files) / 1e9
+async def stream_rows(engines: MockEngines, gateways: Mapping[str, Contender]) -> AsyncIterator[Row]:
+    for streams, steps in STEPS_BY_STREAMS.items():
+        rates: Samples = {name: [] for name in gateways}
+        for _ in range(ROUNDS):
+            for name, gateway in shuffle(gateways):
+                rates[name].append(await measure_event_rate(engines, gateway, streams, steps))
+        medians = {name: statistics.median(each) for name, each in rates.items()}
+        bounds = MIN_EVENT_RATIOS.get(streams, {})
+        yield make_row(f"1,000 events a CPU second, {streams:,} streams", medians, bounds, at_least=True)
 
 
-async def measure(urls: dict[str, str], gateways: dict[str, Gateway]) -> list[Row]:
-    async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
-        turns = [{name: await chat(session, url, 1) for name, url in urls.items()} for _ in range(PAIRS)]
-        ttft = {name: statistics.median(turn[name] for turn in turns) for name in urls}
-        added_ms = ttft["now"] - ttft["before"]
-        text = ", ".join(f"{name} {ms:.2f} ms" for name, ms in ttft.items())
-        rows = [
-            Row("TTFT of a chat, median", text, f"{MAX_ADDED_MS:g} ms over before", added_ms <= MAX_ADDED_MS)
+def make_bodies(rng: random.Random, size_bytes: int, count: int) -> list[bytes]:
+    """Returns agents' requests, with source code as their text. The turns of one differ only in the last message."""
+    source = inspect.getsource(argparse)
+
+    def make_message(role: str) -> dict[str, str]:
+        start = rng.randrange(len(source) - MESSAGE_CHARS)
+        return {"role": role, "content": source[start : start + MESSAGE_CHARS]}
+
+    bodies = []
+    for _ in range(count // TURNS):
+        history = [
+            make_message("assistant" if number % 2 else "user") for number in range(size_bytes // 2000 - 1)
         ]
-        for streams in (1, 1000):
-            rates, seconds = {}, {}
-            for name, url in urls.items():
-                process = gateways[name].process if name in gateways else None
-                used_seconds = cpu_seconds(process) if process else 0
-                began = time.perf_counter()
-                await asyncio.gather(*(chat(session, url, TOKENS) for _ in range(streams)))
-                seconds[name] = time.perf_counter() - began
-                if process:
-                    rates[name] = streams * TOKENS / (cpu_seconds(process) - used_seconds)
-            rows.append(
-                Row(f"{streams} streams take", ", ".join(f"{n} {s:.1f} s" for n, s in seconds.items()))
-            )
-            ratio = rates["now"] / rates["before"]
-            text = f"before {rates['before']:,.0f}, now {rates['now']:,.0f}: {ratio:.2f}"
-            rows.append(
-                Row(
-                    f"{streams} streams, tokens a CPU second",
-                    text,
-                    f"over {MIN_TOKEN_RATIO}",
-                    ratio >= MIN_TOKEN_RATIO,
-                )
-            )
+        bodies += [encode_chat([*history, make_message("user")]) for _ in range(TURNS)]
+    return bodies
+
+
+async def measure_requests(gateway: Contender, bodies: Sequence[bytes]) -> tuple[float, list[float]]:
+    """Returns the CPU time for a request, and each TTFT, in milliseconds."""
+    ttfts_ms = []
+    with contextlib.closing(await Client.connect(gateway.port)) as client:
+        began_seconds = gateway.cpu_seconds()
+        for body in bodies:
+            status = await asyncio.wait_for(client.chat(body), PATIENCE_SECONDS)
+            assert status == 200, status
+            assert client.ttft_seconds is not None
+            ttfts_ms.append(1000 * client.ttft_seconds)
+        return 1000 * (gateway.cpu_seconds() - began_seconds) / len(bodies), ttfts_ms
+
+
+async def request_rows(engines: MockEngines, gateways: Mapping[str, Contender]) -> AsyncIterator[Row]:
+    rng = random.Random(1)
+    with_direct = {**gateways, DIRECT: Contender(engines.ports[0], ())}
+    for kilobytes, count in REQUESTS_BY_KILOBYTES.items():
+        cpu_ms: Samples = collections.defaultdict(list)
+        ttfts_ms: Samples = collections.defaultdict(list)
+        for _ in range(2 * ROUNDS):
+            bodies = make_bodies(rng, 1000 * kilobytes, count)
+            for name, gateway in shuffle(with_direct):
+                request_ms, round_ttfts_ms = await measure_requests(gateway, bodies)
+                cpu_ms[name].append(request_ms)
+                ttfts_ms[name] += round_ttfts_ms
+        medians = {name: statistics.median(cpu_ms[name]) for name in gateways}
+        yield make_row(f"CPU for {kilobytes} kB, ms", medians, MAX_CPU_RATIOS.get(kilobytes, {}))
+        lowest_tenths = {name: statistics.quantiles(each, n=10)[0] for name, each in ttfts_ms.items()}
+        added_ms = {name: lowest_tenths[name] - lowest_tenths[DIRECT] for name in gateways}
+        yield make_row(f"added TTFT at {kilobytes} kB, p10, ms", added_ms, MAX_TTFT_RATIOS[kilobytes])
+
+
+async def measure(parts: Sequence[str]) -> list[Row]:
+    engines = MockEngines()
+    await engines.start()
+    rows = []
+    with Contenders() as contenders:
+        names = list_names() if {"streams", "requests"}.intersection(parts) else []
+        gateways = {name: await contenders.start(name, engines.ports) for name in names}
+        if "requests" in parts:
+            rows += [row async for row in request_rows(engines, gateways)]
+        if "streams" in parts:
+            rows += [row async for row in stream_rows(engines, gateways)]
+    if "bodies" in parts:
+        rows += [row async for row in large_body_rows(engines)]
     return rows
 
 
-def cost_rows() -> Iterator[Row]:
-    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
-    with contextlib.ExitStack() as stack:
-        root = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        (port,) = free_ports(1)
-        engine = multiprocessing.get_context("spawn").Process(target=serve_engine, args=(port,), daemon=True)
-        engine.start()
-        stack.callback(engine.kill)
-        urls = {"direct": f"http://127.0.0.1:{port}"}
-        source = unpack(PREVIOUS_RELEASE, root / "release")
-        gateways = {}
-        for name, tree in {"before": source, "now": Path(__file__).parents[1]}.items():
-            (root / name).mkdir()
-            gateway = gateways[name] = Gateway(root / name, stack)
-            gateway.write(DRIVER.render_workers([Worker(id="mock", url=urls["direct"])]))
-            with (
-                mock.patch("kvtierd.gateway.driver.LAUNCHER", str(tree / "kvtierd/gateway/run_smg.py")),
-                mock.patch("sys.executable", install(tree, root / name / "environment")),
-            ):
-                gateway.start()
-            while not gateway.workers():
-                time.sleep(0.1)
-            urls[name] = f"http://127.0.0.1:{gateway.port}"
-        yield from uvloop.run(measure(urls, gateways))
-
-
 if __name__ == "__main__":
-    report_and_exit(list(cost_rows()))
+    parser = argparse.ArgumentParser(prog="python -m bench.gateway_cost", description=__doc__)
+    parser.add_argument("--part", nargs="+", choices=PARTS, default=PARTS)
+    report_and_exit(uvloop.run(measure(parser.parse_args().part)))

@@ -1,0 +1,1 @@
+"""How soon the first token comes by each rule of routing, before simulated engines."""
