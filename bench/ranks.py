@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import collections
 import random
 import statistics
 import string
@@ -30,7 +31,8 @@ CLIENTS = 4
 SHARED_TOKENS, OWN_TOKENS, SHARED_REQUESTS, BUSY_CLIENTS = 1024, 128, 400, 32
 MIN_L1_RATIO = 0.9
 MAX_SHARE_RATIO = 1.5
-_WORKER_REQUESTS = "smg_worker_requests_total"
+# The series that count an engine's requests, and their label for the rank.
+_RANK_LABELS = {"vllm:request_success_total": "engine", "sglang:queue_time_seconds_count": "dp_rank"}
 
 
 class Dialogues(NamedTuple):
@@ -100,10 +102,16 @@ def measure_dialogues(lab: RankLab) -> Dialogues:
     )
 
 
-def count_requests_by_rank(lab: RankLab) -> dict[str, float]:
-    with urllib.request.urlopen(lab.gateway_metrics_url, timeout=10) as response:
-        samples = read_samples(response.read().decode(), [_WORKER_REQUESTS])
-    return {sample.labels["worker"]: sample.value for sample in samples[_WORKER_REQUESTS]}
+def count_requests_by_rank(lab: RankLab) -> collections.Counter[tuple[str, str]]:
+    """By a server's URL and the rank behind it, from the engines' own metrics."""
+    counts = collections.Counter[tuple[str, str]]()
+    for url in (url for name in lab.engines for url in lab[name].planned.metrics_urls):
+        with urllib.request.urlopen(url, timeout=10) as response:
+            samples = read_samples(response.read().decode(), _RANK_LABELS)
+        for series, label in _RANK_LABELS.items():
+            for sample in samples.get(series, ()):
+                counts[url, sample.labels[label]] += int(sample.value)
+    return counts
 
 
 def measure_busiest_rank(lab: RankLab) -> float:
@@ -112,9 +120,9 @@ def measure_busiest_rank(lab: RankLab) -> float:
     system_prompt = random_text(rng, SHARED_TOKENS)
     before = count_requests_by_rank(lab)
     ask_all(lab, [system_prompt + random_text(rng, OWN_TOKENS) for _ in range(SHARED_REQUESTS)], BUSY_CLIENTS)
-    counts = [count - before.get(rank, 0) for rank, count in count_requests_by_rank(lab).items()]
-    assert sum(counts) == SHARED_REQUESTS, counts
-    return max(counts) / (SHARED_REQUESTS / RANKS)
+    counts = count_requests_by_rank(lab) - before
+    assert counts.total() >= SHARED_REQUESTS, counts  # the daemon's probes count too
+    return max(counts.values()) / (counts.total() / RANKS)
 
 
 def restart_under_load(lab: RankLab) -> list[Answer]:
