@@ -26,6 +26,7 @@ LOAD_COST: Final = 0.1  # of a token that comes from the pool or from prefill
 WASTE_WEIGHT: Final = 6  # work that another lane would not have also delays all later requests
 REQUEST_TOKENS: Final = 256  # what a request costs even with a full hit, so that equal ones spread
 DECODE_REQUEST_TOKENS: Final = 4000  # a request slows each step of decode as much as these tokens of context
+CONTEXT_COST: Final = 0.25  # of a token that a decode lane holds; with more, sessions leave their L1 too readily
 
 DEFAULT_L1_TOKENS: Final = 500_000
 POOL_TO_L1: Final = 2  # the pool's assumed size, as a multiple of all L1 of its engines
@@ -212,6 +213,7 @@ def _estimate_cost(lane: Lane, prompt_tokens: int, work_tokens: int, least_work_
     wasted_tokens = WASTE_WEIGHT * (work_tokens - least_work_tokens)
     wait_tokens = lane.backlog_tokens + least_work_tokens + wasted_tokens + overflow_tokens
     if lane.only_decodes:
-        return wait_tokens + lane.held_tokens + DECODE_REQUEST_TOKENS * lane.open_requests
+        context_tokens = lane.held_tokens + DECODE_REQUEST_TOKENS * lane.open_requests
+        return wait_tokens + CONTEXT_COST * context_tokens
     # Its prefill also holds up each request that is open there.
     return (wait_tokens + REQUEST_TOKENS) * (lane.open_requests + 1)
