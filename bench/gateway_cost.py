@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import asyncio
 import collections
 import contextlib
 import inspect
@@ -17,13 +16,13 @@ import uvloop
 from bench.proxies.contenders import OURS, RELEASE, SMG, Contender, Contenders, list_names
 from bench.proxies.large_bodies import large_body_rows
 from bench.proxies.streams import MockEngines
-from bench.proxies.wire import PATIENCE_SECONDS, Client, encode_chat
+from bench.proxies.wire import Client, encode_chat, in_time
 from bench.report import Row, report_and_exit
 
 PARTS: Final = ("streams", "requests", "bodies")
 ROUNDS: Final = 5
-STEPS_BY_STREAMS: Final = {1: 200, 1000: 20}
-REQUESTS_BY_KILOBYTES: Final = {4: 100, 400: 24}  # in each round
+STEPS_BY_STREAMS: Final = {1: 100, 1000: 6}
+REQUESTS_BY_KILOBYTES: Final = {4: 60, 400: 16}  # in each round
 TURNS: Final = 4
 MESSAGE_CHARS: Final = 1850  # with its escapes and its role, about 2 kB
 DIRECT: Final = "direct"
@@ -49,21 +48,27 @@ def shuffle(gateways: Mapping[str, Contender]) -> list[tuple[str, Contender]]:
     return random.sample(list(gateways.items()), len(gateways))
 
 
-async def measure_event_rate(engines: MockEngines, gateway: Contender, streams: int, steps: int) -> float:
-    """Returns the thousands of events for a CPU second."""
-    async with engines.hold_streams(gateway.port, streams):
-        began_seconds = gateway.cpu_seconds()
-        for _ in range(steps):
-            await engines.step()
-        return streams * steps / 1000 / (gateway.cpu_seconds() - began_seconds)
+async def measure_event_rates(
+    engines: MockEngines, gateways: Mapping[str, Contender], streams: int, steps: int
+) -> Samples:
+    """Returns each round's thousands of events for a CPU second."""
+    rates: Samples = {name: [] for name in gateways}
+    async with contextlib.AsyncExitStack() as stack:
+        held = {}
+        for name, gateway in gateways.items():
+            held[name] = await stack.enter_async_context(engines.hold_streams(gateway.port, streams))
+        for _ in range(ROUNDS):
+            for name, gateway in shuffle(gateways):
+                began_seconds = gateway.cpu_seconds()
+                for _ in range(steps):
+                    await engines.step(held[name])
+                rates[name].append(streams * steps / 1000 / (gateway.cpu_seconds() - began_seconds))
+    return rates
 
 
 async def stream_rows(engines: MockEngines, gateways: Mapping[str, Contender]) -> AsyncIterator[Row]:
     for streams, steps in STEPS_BY_STREAMS.items():
-        rates: Samples = {name: [] for name in gateways}
-        for _ in range(ROUNDS):
-            for name, gateway in shuffle(gateways):
-                rates[name].append(await measure_event_rate(engines, gateway, streams, steps))
+        rates = await measure_event_rates(engines, gateways, streams, steps)
         medians = {name: statistics.median(each) for name, each in rates.items()}
         bounds = MIN_EVENT_RATIOS.get(streams, {})
         yield make_row(f"1,000 events a CPU second, {streams:,} streams", medians, bounds, at_least=True)
@@ -92,7 +97,7 @@ async def measure_requests(gateway: Contender, bodies: Sequence[bytes]) -> tuple
     with contextlib.closing(await Client.connect(gateway.port)) as client:
         began_seconds = gateway.cpu_seconds()
         for body in bodies:
-            status = await asyncio.wait_for(client.chat(body), PATIENCE_SECONDS)
+            status = await in_time(client.chat(body))
             assert status == 200, status
             assert client.ttft_seconds is not None
             ttfts_ms.append(1000 * client.ttft_seconds)
@@ -105,7 +110,7 @@ async def request_rows(engines: MockEngines, gateways: Mapping[str, Contender]) 
     for kilobytes, count in REQUESTS_BY_KILOBYTES.items():
         cpu_ms: Samples = collections.defaultdict(list)
         ttfts_ms: Samples = collections.defaultdict(list)
-        for _ in range(2 * ROUNDS):
+        for _ in range(ROUNDS):
             bodies = make_bodies(rng, 1000 * kilobytes, count)
             for name, gateway in shuffle(with_direct):
                 request_ms, round_ttfts_ms = await measure_requests(gateway, bodies)

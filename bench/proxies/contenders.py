@@ -22,7 +22,7 @@ from typing import Final
 import psutil
 
 from bench.cpu import cpu_seconds
-from bench.proxies.wire import PATIENCE_SECONDS, Client, encode_chat
+from bench.proxies.wire import PATIENCE_SECONDS, Client, encode_chat, in_time
 from kvtierd.plan.network.addresses import LOOPBACK
 from kvtierd.workload.demo import free_ports
 from tests.support import releases
@@ -88,6 +88,7 @@ class Contenders(contextlib.ExitStack):
         self._root = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="kvtierd-bench-")))
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+        signal.signal(signal.SIGTERM, signal.default_int_handler)  # or the gateways would outlive this process
 
     async def start(self, name: str, engine_ports: Sequence[int]) -> Contender:
         """Returns once it has passed on a chat."""
@@ -137,7 +138,7 @@ async def _passes_chat(port: int) -> bool:
         return False
     with contextlib.closing(client):
         status = client.chat(encode_chat([{"role": "user", "content": "Ready?"}]))
-        return await asyncio.wait_for(status, PATIENCE_SECONDS) == 200
+        return await in_time(status) == 200
 
 
 def _end_group(process: psutil.Popen) -> None:

@@ -83,13 +83,13 @@ async def _measure_strain(
 ) -> Strain:
     pause_seconds = pause_cpu_seconds = 0.0
     _reset_peak(gateway)
-    async with engines.hold_streams(gateway.port, 1):
+    async with engines.hold_streams(gateway.port, 1) as held:
         answers = asyncio.gather(*(_send(gateway.port, body, header_lines) for body in bodies))
         while not answers.done():
             began_seconds = time.perf_counter()
             began_cpu_seconds = gateway.cpu_seconds()
             await asyncio.sleep(TOKEN_SECONDS)
-            await engines.step()
+            await engines.step(held)
             pause_cpu_seconds = max(pause_cpu_seconds, gateway.cpu_seconds() - began_cpu_seconds)
             pause_seconds = max(pause_seconds, time.perf_counter() - began_seconds)
         await answers

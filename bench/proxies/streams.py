@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 
-from bench.proxies.wire import PATIENCE_SECONDS, Client, EngineConnection, encode_chat, serve_engine
+from bench.proxies.wire import Client, EngineConnection, encode_chat, in_time, serve_engine
 
 ENGINES = 4
 _HELD_USER = "held"
@@ -18,7 +18,7 @@ class MockEngines:
 
     def __init__(self) -> None:
         self.ports: list[int] = []
-        self._held: list[EngineConnection] = []
+        self._held: list[EngineConnection] = []  # through the gateway that was last asked to hold some
         self._missing_tokens = 0
         self._have_all_come = asyncio.Event()
 
@@ -26,9 +26,10 @@ class MockEngines:
         self.ports = [await serve_engine(self._answer) for _ in range(ENGINES)]
 
     @contextlib.asynccontextmanager
-    async def hold_streams(self, port: int, count: int) -> AsyncIterator[None]:
+    async def hold_streams(self, port: int, count: int) -> AsyncIterator[Sequence[EngineConnection]]:
         """Keeps so many streams open through the gateway at that port."""
         clients = [await Client.connect(port) for _ in range(count)]
+        held = self._held = []
         ends = []
         for number, client in enumerate(clients, 1):
             client.on_tokens = self._count_tokens
@@ -38,18 +39,18 @@ class MockEngines:
             )
             if number % _OPENED_AT_ONCE == 0 or number == count:
                 await self._wait_for_tokens()
-        yield
-        while self._held:
-            self._held.pop().send_end()
-        statuses = await asyncio.wait_for(asyncio.gather(*ends), PATIENCE_SECONDS)
+        yield held
+        for connection in held:
+            connection.send_end()
+        statuses = await in_time(asyncio.gather(*ends))
         assert set(statuses) == {200}, statuses
         for client in clients:
             client.close()
 
-    async def step(self) -> None:
-        """Sends a token on each held stream, and waits until the clients have them."""
-        self._missing_tokens = len(self._held)
-        for connection in self._held:
+    async def step(self, held: Sequence[EngineConnection]) -> None:
+        """Sends a token on each of these streams, and waits until the clients have them."""
+        self._missing_tokens = len(held)
+        for connection in held:
             connection.send_token()
         await self._wait_for_tokens()
 
@@ -68,4 +69,4 @@ class MockEngines:
 
     async def _wait_for_tokens(self) -> None:
         self._have_all_come.clear()
-        await asyncio.wait_for(self._have_all_come.wait(), PATIENCE_SECONDS)
+        await in_time(self._have_all_come.wait())

@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import Callable
-from typing import Final, cast
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar, cast
 
 import httptools
 
 from kvtierd.plan.network.addresses import LOOPBACK
+
+T = TypeVar("T")
 
 MODEL: Final = "m"
 CHAT: Final = b"/v1/chat/completions"
@@ -171,3 +173,8 @@ class Client(asyncio.Protocol):
 def encode_chat(messages: list[dict[str, str]], **fields: object) -> bytes:
     """The messages come last, so that an engine finds the other fields at the body's start."""
     return json.dumps({**fields, "model": MODEL, "stream": True, "messages": messages}).encode()
+
+
+async def in_time(result: Awaitable[T], limit_seconds: float = PATIENCE_SECONDS) -> T:
+    async with asyncio.timeout(limit_seconds):
+        return await result

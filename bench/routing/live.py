@@ -16,7 +16,7 @@ from typing import Final
 import uvloop
 
 from bench.proxies.contenders import OURS, RELEASE, Contenders
-from bench.proxies.wire import Client, EngineConnection, encode_chat, serve_engine
+from bench.proxies.wire import Client, EngineConnection, encode_chat, in_time, serve_engine
 from bench.report import Row, report_and_exit
 from bench.routing.engines import L1_TOKENS, POOL_TOKENS_PER_ENGINE, Pool, SimulatedEngine
 from bench.routing.rules import RULES
@@ -78,7 +78,7 @@ async def time_first_token(port: int, body: bytes, clients: contextlib.ExitStack
     client.on_tokens = lambda _: has_news.set()
     status = client.chat(body)
     status.add_done_callback(lambda _: has_news.set())
-    await asyncio.wait_for(has_news.wait(), LAST_TOKEN_SECONDS)
+    await in_time(has_news.wait(), LAST_TOKEN_SECONDS)
     assert client.ttft_seconds is not None, f"status {status.result()}"
     return client.ttft_seconds
 
