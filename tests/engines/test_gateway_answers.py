@@ -20,6 +20,7 @@ from tests.engines.connector_lab import IN_ENGINE, READY_SECONDS, REQUEST_SECOND
 from tests.engines.model_kinds import model_of_kind
 from tests.engines.reference_model import LOGPROB_TOLERANCE
 from tests.engines.vllm_cpu_client import ONE_PROCESS, SMALL_ENGINE
+from tests.support.certificates import write_server_certificate
 from tests.support.demo_node import kvtierctl
 from tests.support.environments import SGLANG, VLLM_CPU, make_model, python_of
 from tests.support.gateway_lab import GatewayNode, wait_for_workers
@@ -195,7 +196,9 @@ def by_hand(path, body, *, model=None, status=200, more_headers=None):
         headers = {"Content-Type": "application/json", "Authorization": f"Bearer {KEY}"} | (
             more_headers or {}
         )
-        connection = http.client.HTTPConnection(url.removeprefix("http://"), timeout=REQUEST_SECONDS)
+        scheme, _, address = url.partition("://")
+        connect = http.client.HTTPSConnection if scheme == "https" else http.client.HTTPConnection
+        connection = connect(address, timeout=REQUEST_SECONDS)
         with contextlib.closing(connection):
             connection.request("POST", path, json.dumps(body), headers)
             response = connection.getresponse()
@@ -496,6 +499,17 @@ def assert_nameless_requests_get_equal_answers(node, cases):
         assert_equal_answers(node, case)
 
 
+def assert_equal_answers_over_tls(node, monkeypatch):
+    certificate, key = write_server_certificate(node.directory / "tls")
+    node.configure({"gateway": {"tls_cert_file": str(certificate), "tls_key_file": str(key)}})
+    kvtierctl(node, "apply", "--retire", "chat", "--wait", "--window", "0")
+    monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
+    monkeypatch.setattr(node, "url", node.url.replace("http://127.0.0.1", "https://localhost"))
+    for case in COMMON_CASES.values():
+        if case.model == "chat":
+            assert_equal_answers(node, case)
+
+
 class TestVllm:
     @pytest.fixture(scope="class")
     @classmethod
@@ -535,8 +549,12 @@ class TestVllm:
         assert_only_the_engine_takes(node, case, 404, "route_not_found")
 
     def test_a_request_needs_no_model_if_there_is_only_one(self, node):
-        """It comes last, since it removes two engines."""
+        """It comes late, since it removes two engines."""
         assert_nameless_requests_get_equal_answers(node, COMMON_NAMELESS_CASES)
+
+    def test_the_answers_are_equal_over_tls(self, node, monkeypatch):
+        """It comes last, since it changes the gateway's scheme."""
+        assert_equal_answers_over_tls(node, monkeypatch)
 
 
 class TestSglang:
@@ -584,5 +602,9 @@ class TestSglang:
         assert_only_the_engine_takes(node, case, 404, "route_not_found")
 
     def test_a_request_needs_no_model_if_there_is_only_one(self, node):
-        """It comes last, since it removes two engines."""
+        """It comes late, since it removes two engines."""
         assert_nameless_requests_get_equal_answers(node, SGLANG_NAMELESS_CASES)
+
+    def test_the_answers_are_equal_over_tls(self, node, monkeypatch):
+        """It comes last, since it changes the gateway's scheme."""
+        assert_equal_answers_over_tls(node, monkeypatch)
