@@ -179,7 +179,8 @@ def test_a_client_that_leaves_frees_its_place(gateway):
         with contextlib.closing(gateway.post(connection, "hold")):
             assert gateway.status() == 429
     wait_until(lambda: gateway.status() == 200, limit_seconds=30)
-    assert [line["status"] for line in gateway.request_lines() if line.get("error") == "client_left"] == [200]
+    left = wait_until(lambda: [x for x in gateway.request_lines() if x.get("error") == "client_left"])
+    assert [line["status"] for line in left] == [200]
 
 
 def test_a_withdrawn_key_stops_on_open_connections_and_the_other_goes_on(gateway):

@@ -32,7 +32,7 @@ from kvtierd.gateway.relay.routes import (
     InferenceRequest,
     encode_changes,
 )
-from kvtierd.gateway.relay.stream import Stream
+from kvtierd.gateway.relay.stream import EventResponse, Stream
 
 ATTEMPTS: Final = 2  # a prompt that crashes an engine must not reach all of them
 FREE_ATTEMPTS: Final = 3
@@ -265,7 +265,7 @@ class Exchange:
             return endings.NO_ANSWER if ending is endings.STREAM_BROKEN else ending
         if ending is not None and self._may_retry(ending):
             return ending._replace(message=ending.message or endings.NO_ANSWER.message)
-        self._response = web.StreamResponse(status=link.status, headers=self._copy_headers(link))
+        self._response = EventResponse(status=link.status, headers=self._copy_headers(link))
         self._finish_head(self._response)
         self._delivering = stream
         self._entry.head_status = link.status

@@ -20,6 +20,7 @@ from kvtierd.gateway.relay.endings import Ending
 from kvtierd.gateway.relay.engine import Engine
 
 MAX_WAITING_LINES: Final = 20_000
+GATHER_SECONDS: Final = 0.02
 _CLIENT_LEFT: Final = Ending(499)
 
 
@@ -97,6 +98,9 @@ class RequestLog:
                 os.write(self._fd, format_line(*waiting).encode(errors="backslashreplace"))
             except OSError:
                 self._dropped.inc()
+            if self._waiting.empty():
+                # A wake-up for each line would take the GIL from each next request.
+                time.sleep(GATHER_SECONDS)
 
 
 def format_line(entry: LogEntry, ended_unix_seconds: float, duration_seconds: float) -> str:

@@ -23,6 +23,7 @@ from kvtierd.gateway.relay.admission import plan_descriptors
 from kvtierd.gateway.relay.config import StartError, read_admin_key, read_config, read_keys_of_clients
 from kvtierd.gateway.relay.engine_list import EngineList
 from kvtierd.gateway.relay.front import Front
+from kvtierd.gateway.relay.heap import keep_freed_memory
 from kvtierd.gateway.relay.request_log import RequestLog
 
 OK = b"ok"  # the launcher expects this word
@@ -61,6 +62,7 @@ class Relay:
         self, channel: socket.socket, client_socket: socket.socket, metrics_socket: socket.socket
     ) -> None:
         """Serves until the channel is closed and the clients have left."""
+        keep_freed_memory()
         following = asyncio.create_task(self._follow_engines())
         try:
             await self._wait_for_engines()

@@ -5,12 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
+from typing import cast
 
 from aiohttp import HttpVersion11, web
+from aiohttp.http import StreamWriter
 
 from kvtierd.gateway.relay.endings import Ending, StreamJudge
 from kvtierd.gateway.relay.link import Link
 from kvtierd.gateway.relay.prefill_facts import PrefillFacts
+
+
+class EventResponse(web.StreamResponse):
+    """Its head waits for the first events, which spares a system call and the client a wake-up."""
+
+    _send_headers_immediately = False
 
 
 class Stream:
@@ -63,12 +71,13 @@ class Stream:
         """Sends the head, and then the events until the stream ends. A client that leaves cancels the task."""
         with contextlib.suppress(ConnectionError):
             await response.prepare(client)
+            # Without a drain, no event can come between these and the direct writes.
+            await cast("StreamWriter", client.writer).write(b"".join(self._held), drain=False)
         if client.transport is None or client.transport.is_closing():
             raise asyncio.CancelledError  # as aiohttp is about to
         self._transport = client.transport
         self._is_chunked = client.version >= HttpVersion11
         self._client = client.protocol
-        self.write(b"".join(self._held))
         while not self._has_ended():
             if client.protocol.writing_paused:
                 # A slow reader holds the engine back, and fills no memory here.
