@@ -26,7 +26,7 @@ LOAD_COST: Final = 0.1  # of a token that comes from the pool or from prefill
 WASTE_WEIGHT: Final = 6  # work that another lane would not have also delays all later requests
 REQUEST_TOKENS: Final = 256  # what a request costs even with a full hit, so that equal ones spread
 DECODE_REQUEST_TOKENS: Final = 4000  # a request slows each step of decode as much as these tokens of context
-CONTEXT_COST: Final = 0.25  # of a token that a decode lane holds; with more, sessions leave their L1 too readily
+CONTEXT_COST: Final = 0.25  # of a token that a decode lane holds; with more, sessions leave their L1
 
 DEFAULT_L1_TOKENS: Final = 500_000
 POOL_TO_L1: Final = 2  # the pool's assumed size, as a multiple of all L1 of its engines
