@@ -13,7 +13,7 @@ from kvtierd.base.json_fields import Text
 from kvtierd.gateway.relay.cache_shape import CacheShape, read_sglang_shape, read_vllm_shape
 from kvtierd.gateway.relay.choice import Cache, Lane
 from kvtierd.gateway.relay.failures import Failures
-from kvtierd.gateway.relay.link import IDLE_SECONDS, Link, Links, UnreachableError
+from kvtierd.gateway.relay.link import IDLE_SECONDS, EngineLink, EngineLinks, UnreachableError
 from kvtierd.gateway.relay.refusals import RefusalError
 from kvtierd.gateway.relay.routes import MODELS_ROUTE
 
@@ -61,7 +61,7 @@ class Engine:
         self.planned_name = ""
         self.cards: dict[str, dict[str, Any]] = {}
         self.lanes = [Lane(only_decodes=listing.role == "decode")]
-        self.links = Links(listing.url)
+        self.links = EngineLinks(listing.url)
         self.failures = Failures()
         self.is_healthy = False
         self.is_unreachable = False
@@ -80,7 +80,7 @@ class Engine:
 
     async def send(
         self, method: bytes, target: bytes, header_lines: bytes, body: Sequence[Text], *, with_key: bool
-    ) -> Link:
+    ) -> EngineLink:
         """Returns a link to give back to ``links``. Raises ``UnreachableError`` or ``RefusalError``."""
         if self.key and with_key:
             header_lines += b"Authorization: Bearer %b\r\n" % self.key.encode()

@@ -17,7 +17,7 @@ from kvtierd.gateway.relay import endings, handover
 from kvtierd.gateway.relay.endings import Ending, StreamJudge
 from kvtierd.gateway.relay.engine import Engine
 from kvtierd.gateway.relay.headers import ClientHeaders, Headers, filter_answer_headers
-from kvtierd.gateway.relay.link import Link, UnreachableError
+from kvtierd.gateway.relay.link import EngineLink, UnreachableError
 from kvtierd.gateway.relay.models import Models
 from kvtierd.gateway.relay.prefill_facts import PrefillFacts, take_cached_tokens, take_prompt_logprobs
 from kvtierd.gateway.relay.refusals import RefusalError
@@ -55,7 +55,7 @@ class Shared:
 class _AnsweredError(Exception):
     """A prefill engine has refused the request, so that answer is the attempt's."""
 
-    def __init__(self, link: Link, body: bytes) -> None:
+    def __init__(self, link: EngineLink, body: bytes) -> None:
         self.link = link
         self.body = body
 
@@ -221,7 +221,9 @@ class Exchange:
             raise failure
         return ending
 
-    async def _watch_prefill(self, place: Place, link: Link, decode_link: Link) -> Exception | None:
+    async def _watch_prefill(
+        self, place: Place, link: EngineLink, decode_link: EngineLink
+    ) -> Exception | None:
         """Returns prefill's failure, and with one ends the wait for decode unless the client has its stream."""
         try:
             await _read_success(place, link)
@@ -231,7 +233,7 @@ class Exchange:
             return failure
         return None
 
-    async def _read_prefill(self, place: Place, link: Link) -> bytes:
+    async def _read_prefill(self, place: Place, link: EngineLink) -> bytes:
         self._awaited = place.engine
         return await _read_success(place, link)
 
@@ -240,7 +242,7 @@ class Exchange:
         self._cleanup.callback(place.ticket.close)
         return place
 
-    async def _send(self, place: Place, changes: Changes) -> Link:
+    async def _send(self, place: Place, changes: Changes) -> EngineLink:
         engine = self._awaited = place.engine
         self._entry.engines.append(engine.name)
         served_name = self._shared.models.name_for(engine, self._request.model)
@@ -252,7 +254,7 @@ class Exchange:
         self._cleanup.callback(engine.links.give_back, link)
         return link
 
-    async def _take(self, place: Place, link: Link) -> Ending:
+    async def _take(self, place: Place, link: EngineLink) -> Ending:
         await link.wait_for_head()
         if link.status >= 300 or not link.find_header("content-type").startswith(_STREAM_TYPE):
             return self._take_whole(link, await link.read_whole())
@@ -271,18 +273,18 @@ class Exchange:
         self._entry.head_status = link.status
         return await stream.deliver(self._client, self._response)
 
-    def _take_whole(self, link: Link, body: bytes) -> Ending:
+    def _take_whole(self, link: EngineLink, body: bytes) -> Ending:
         ending = endings.judge_whole(link.status, body, stops_at_mark=endings.may_stop_at_mark(self._request))
         if self._facts is not None and ending.status < 300:
             body = self._facts.add_to_answer(body)
         self._response = web.Response(status=link.status, headers=self._copy_headers(link), body=body)
         return ending
 
-    def _copy_headers(self, link: Link) -> Headers:
+    def _copy_headers(self, link: EngineLink) -> Headers:
         return [*filter_answer_headers(link.headers), (_ROUTED_TO, self._awaited.listing.url)]
 
 
-async def _read_success(place: Place, link: Link) -> bytes:
+async def _read_success(place: Place, link: EngineLink) -> bytes:
     """Returns a prefill engine's answer, with which its work has ended. Raises ``_AnsweredError`` for a refusal."""
     body = await link.read_whole()
     place.ticket.close()

@@ -33,7 +33,7 @@ class UnreachableError(OSError):
     """No connection was made, so the engine has got nothing."""
 
 
-class Link(asyncio.Protocol):
+class EngineLink(asyncio.Protocol):
     """One connection, with one request at a time.
 
     Attributes:
@@ -172,7 +172,7 @@ class Link(asyncio.Protocol):
         self.wake()
 
 
-class Links:
+class EngineLinks:
     """The connections to one address."""
 
     def __init__(self, url: str) -> None:
@@ -181,9 +181,11 @@ class Links:
         self._port = address.port or 0
         self._uses_tls = address.scheme == "https"
         self._host_line = b"Host: %b\r\n" % address.raw_authority.encode()
-        self._idle: list[Link] = []  # the newest is last
+        self._idle: list[EngineLink] = []  # the newest is last
 
-    async def send(self, method: bytes, target: bytes, header_lines: bytes, body: Sequence[Text]) -> Link:
+    async def send(
+        self, method: bytes, target: bytes, header_lines: bytes, body: Sequence[Text]
+    ) -> EngineLink:
         """Returns the link, which the caller must give back. Raises ``UnreachableError`` or ``RefusalError``."""
         link = self._take_idle() or await self._connect()
         length_line = b"Content-Length: %d\r\n" % sum(map(len, body)) if body else b""
@@ -191,7 +193,7 @@ class Links:
         link.send(head, body)
         return link
 
-    def give_back(self, link: Link) -> None:
+    def give_back(self, link: EngineLink) -> None:
         if link.is_reusable:
             link.release()
             self._idle.append(link)
@@ -203,7 +205,7 @@ class Links:
         while self._idle and self._idle[0].idle_since_seconds <= limit_seconds:
             self._idle.pop(0).abort()
 
-    def _take_idle(self) -> Link | None:
+    def _take_idle(self) -> EngineLink | None:
         self.close_idle()
         while self._idle:
             link = self._idle.pop()
@@ -211,12 +213,12 @@ class Links:
                 return link
         return None
 
-    async def _connect(self) -> Link:
+    async def _connect(self) -> EngineLink:
         loop = asyncio.get_running_loop()
         try:
             async with asyncio.timeout(CONNECT_SECONDS):
                 transport, link = await loop.create_connection(
-                    Link, self.host, self._port, ssl=self._uses_tls or None
+                    EngineLink, self.host, self._port, ssl=self._uses_tls or None
                 )
         except OSError as error:
             if error.errno in {errno.EMFILE, errno.ENFILE}:

@@ -11,7 +11,7 @@ from aiohttp import HttpVersion11, web
 from aiohttp.http import StreamWriter
 
 from kvtierd.gateway.relay.endings import Ending, StreamJudge
-from kvtierd.gateway.relay.link import Link
+from kvtierd.gateway.relay.link import EngineLink
 from kvtierd.gateway.relay.prefill_facts import PrefillFacts
 
 
@@ -32,7 +32,7 @@ class Stream:
 
     def __init__(
         self,
-        link: Link,
+        link: EngineLink,
         judge: StreamJudge,
         facts: PrefillFacts | None,
         token_mark: bytes,

@@ -52,7 +52,7 @@ class FakeNode:
         raise PlanError("no plan is in force", why="because", hint="look", code="plan.none")
 
     @verb("Reload")
-    async def reload(self, *, restart_changed, retired_names):
+    async def reload(self, *, restart_changed, retired_names, is_rollback):
         self.calls.append(("reload", restart_changed))
         return pb.ReloadReply(changed_files=["/a"])
 
