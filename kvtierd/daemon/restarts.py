@@ -13,10 +13,9 @@ from kvtierd.base.tasks import BackgroundTasks
 from kvtierd.base.wording import join_names, state_sentence
 from kvtierd.daemon.long_drains import LongDrain
 from kvtierd.daemon.operations import UnitOperations
-from kvtierd.engines.drain import DRAIN_SECONDS
 from kvtierd.errors import KvtierError
 from kvtierd.gateway.membership import GatewayMembership
-from kvtierd.node.restart_queue import Restart
+from kvtierd.node.restart_queue import DRAIN_SECONDS, Restart
 from kvtierd.node.state import Node
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.policy.controller import PolicyController

@@ -15,7 +15,6 @@ from kvtierd.base.wording import pluralize
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.quantities import format_duration
 
-DRAIN_SECONDS = 30.0  # before a stop, and before a restart that has no ``DrainExtension``
 QUIET_SECONDS = 1.0
 POLL_SECONDS = 0.25
 

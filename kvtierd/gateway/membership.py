@@ -17,7 +17,7 @@ from kvtierd.base.wording import join_names
 from kvtierd.cluster.peers.limits import MAX_ENGINES
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.engines.drain import DRAIN_SECONDS, DrainExtension, DrainResult, drain
+from kvtierd.engines.drain import DrainExtension, DrainResult, drain
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
 from kvtierd.errors import ClusterError
 from kvtierd.gateway.local import LocalGateway, report_interval_seconds
@@ -31,6 +31,7 @@ from kvtierd.gateway.workers import (
     next_engine_entry,
     worker_state,
 )
+from kvtierd.node.restart_queue import DRAIN_SECONDS
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import sum_known
 from kvtierd.plan.gateway import GatewayPlan, Worker

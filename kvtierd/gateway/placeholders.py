@@ -1,7 +1,7 @@
 """Stands in for a known model that has no engine at a plugin's gateway, so that clients get status 503 and retry.
 
 A gateway answers 404 for a model without workers, which clients take as final. It registers only a worker that passes a
-health check, so each placeholder is a small server on loopback that does, and refuses every request. Our own gateway needs none.
+health check, so each placeholder is a small server on loopback that does, and refuses every request. Ours needs none.
 """
 
 from __future__ import annotations

@@ -17,6 +17,7 @@ Units = Mapping[str, UnitView]
 Requester = Literal["operator", "settings", "recovery", "policy", "watchdog"]  # the last for a frozen unit
 AUTOMATIC = frozenset({"recovery", "policy", "watchdog"})
 
+DRAIN_SECONDS = 30.0  # before a stop, and before a restart that does not wait for long answers
 RESTART_SECONDS = 1800.0  # from the drain until the unit is starting; from then on, its ready_within decides
 # The reason marks such a request, since ``restarts.json`` keeps it for the next daemon.
 ROLLBACK_REASON = "its settings were rolled back"

@@ -27,7 +27,7 @@ MODEL = "chat"
 @pytest.fixture
 def node(tmp_path, monkeypatch):
     install_plugin(tmp_path, "faulty", PLUGIN)
-    shorten = f"from kvtierd.engines import drain; drain.DRAIN_SECONDS = {SHORT_SECONDS}"
+    shorten = f"from kvtierd.node import restart_queue; restart_queue.DRAIN_SECONDS = {SHORT_SECONDS}"
     mutate_nodes(monkeypatch, tmp_path, in_daemon=shorten)
     with ModelsNode([MODEL], replicas=2) as running:
         yield running

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from kvtierd.base.wording import join_names
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.engines.drain import DRAIN_SECONDS
+from kvtierd.node.restart_queue import DRAIN_SECONDS
 from kvtierd.plan.changes.compare import PlanChanges
 from kvtierd.plan.model import NodePlan
 

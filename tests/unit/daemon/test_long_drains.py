@@ -7,10 +7,10 @@ import pytest
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.daemon.long_drains import ALONE_SECONDS, LongDrain
-from kvtierd.engines.drain import DRAIN_SECONDS, drain
+from kvtierd.engines.drain import drain
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.gateway.workers import Confirmation, EngineCount
-from kvtierd.node.restart_queue import RESTART_SECONDS, Restart
+from kvtierd.node.restart_queue import DRAIN_SECONDS, RESTART_SECONDS, Restart
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.policy.actions import build_restart_request
 from kvtierd.policy.proposals import Proposal, RestartUnit
