@@ -59,7 +59,12 @@ class FieldReader:
     def _read_with_extensions(self, text: Text) -> dict[str, memoryview]:
         view = memoryview(text)
         values = {member.name: view[member.value_start : member.end] for member in list_members(text)}
-        return {name: value for name, value in values.items() if name in self._names and value != b"null"}
+        found = {name: values[name] for name in self._names if name in values}
+        return {name: value for name, value in found.items() if not starts_with(value, b"null")}
+
+
+def starts_with(value: Text, start: bytes) -> bool:
+    return bytes(value[: len(start)]) == start
 
 
 def to_utf8(body: bytes) -> bytes:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import msgspec
 import xxhash
 
-from kvtierd.base.json_fields import FieldReader, Text
+from kvtierd.base.json_fields import FieldReader, Text, parse_small
 
 # In the order in which they come in the engine's cache keys and chat templates.
 PROMPT_FIELDS: Final = (
@@ -34,7 +34,7 @@ _BILLING_BLOCK: Final = re.compile(
 _BILLING_LINE: Final = re.compile(rb'"(?<!\\")' + _BILLING_TEXT)
 _MAX_BILLING_LINES: Final = 16
 _MAX_BLOCK_START_BYTES: Final = 256  # from a block's brace to its text
-_SYSTEM_ROLES: Final = (b'"system"', b'"developer"')
+_SYSTEM_ROLES: Final = ("system", "developer")
 _read_role: Final = FieldReader(["role"]).read
 _split_list: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
 
@@ -86,7 +86,7 @@ def _remove_billing_lines(body: bytes, parts: Mapping[str, Text]) -> dict[str, b
 def _without_billing_line(text: bytes) -> bytes:
     """Removes a block that has only the line, as vLLM does, or else the line. Returns ``text`` itself if it has none."""
     at = 0
-    cuts = []
+    cuts: list[tuple[int, int]] = []
     while len(cuts) < _MAX_BILLING_LINES and (at := text.find(b'"' + BILLING_MARK, at)) >= 0:
         brace_at = text.rfind(b"{", max(0, at - _MAX_BLOCK_START_BYTES), at)
         block = _BILLING_BLOCK.match(text, brace_at) if brace_at >= 0 else None
@@ -110,7 +110,7 @@ def _without_in_system_messages(text: bytes) -> bytes:
         has_changed = False
         for number in marked[:_MAX_BILLING_LINES]:
             message = messages[number]
-            if _read_role(message).get("role") in _SYSTEM_ROLES:
+            if parse_small(_read_role(message).get("role")) in _SYSTEM_ROLES:
                 messages[number] = _without_billing_line(message)
                 has_changed |= messages[number] is not message
         if has_changed:

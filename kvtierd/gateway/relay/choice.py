@@ -52,7 +52,8 @@ def hash_blocks(weights: str, parts: Iterable[Text]) -> Blocks:
     hashes = []
     ends = []
     earlier_bytes = 0
-    for part in map(memoryview, parts):
+    for text in parts:
+        part = memoryview(text)
         size_bytes = len(part)
         first_ends = [end for end in FIRST_BLOCK_ENDS if end < size_bytes]
         start = 0

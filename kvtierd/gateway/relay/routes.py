@@ -94,7 +94,7 @@ def parse_request(route: str, body: bytes) -> InferenceRequest:
         fields = _read_fields(text)
         refuse_handover_fields(fields)
         for name in NESTED_OPTIONS:
-            if name in fields and fields[name][:1] == b"{":
+            if name in fields and json_fields.starts_with(fields[name], b"{"):
                 refuse_nested_handover(fields[name])
     except ValueError as error:
         raise RefusalError(400, "invalid_json", f"the body is no JSON object: {error}") from None
