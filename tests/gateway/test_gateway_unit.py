@@ -98,7 +98,7 @@ def test_with_a_bad_key_file_the_old_server_stays_and_a_start_fails_for_good(nod
     wait_until(lambda: ask(node.url, "hello").status == 401, 60, "the new server")
 
     key_file.write_text("")
-    assert "gateway.key" in node.kvtierctl("restart", "gateway").stderr
+    assert "gateway.key" in node.kvtierctl("restart", "gateway").stdout
     assert not ask(node.url, "hello", headers={"Authorization": f"Bearer {KEY}"}).error
 
     psutil.Process(before.pid).kill()
