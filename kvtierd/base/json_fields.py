@@ -20,7 +20,7 @@ Text = bytes | memoryview
 MAX_MEMBERS: Final = 10_000
 MAX_SMALL_BYTES: Final = 65_536
 _NULL: Final = msgspec.Raw(b"null")
-_BEFORE_VALUE: Final = re.compile(rb'\s*+[{,]\s*+(?P<name>"(?:[^"\\]++|\\.)*+")\s*+:\s*+')
+_BEFORE_VALUE: Final = re.compile(rb'\s*+[{,]\s*+(?P<name>"(?>(?:[^"\\]++|\\.)*)")\s*+:\s*+')
 # What Python's parser takes and msgspec refuses, and for each a text of the same length that it takes.
 _EXTENSIONS: Final = (
     (b"NaN", b"100"),
