@@ -114,9 +114,10 @@ class StreamJudge:
         """Takes whole lines, and returns those that the client may get. This runs for each token."""
         if self.is_cut:
             return b""
-        if self._is_opening or b'"error"' in lines or b'"recomputed"' in lines or b'"abort"' in lines:
+        find = lines.find  # ``in`` first tries its operand as a number, which takes longer than the search
+        if self._is_opening or find(b'"error"') >= 0 or find(b'"recomputed"') >= 0 or find(b'"abort"') >= 0:
             lines = self._examine(lines)
-        if b"data:" in lines:
+        if lines.find(b"data:") >= 0:
             self._earlier_lines = self._last_lines
             self._last_lines = lines
         return lines
