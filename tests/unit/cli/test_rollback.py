@@ -82,7 +82,7 @@ class Lab:
         self.socket = node.runtime_dir / "kvtierd.sock"
         self.server = ControlServer(handlers, self.socket)
 
-    async def _reload(self, restart_changed, retired_names=()):
+    async def _reload(self, restart_changed, retired_names=(), is_rollback=False):
         return await self.applier.reload(restart_changed)
 
     async def _judge_change(self, _preview, apply, _limits, **_options):
