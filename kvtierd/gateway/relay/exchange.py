@@ -249,7 +249,7 @@ class Exchange:
         renaming = encode_changes(model=served_name) if served_name else {}
         body = self._request.make_body({**self._changes, **renaming, **changes})
         headers = self._headers
-        lines = headers.lines_without_rank if "routed_dp_rank" in changes else headers.lines
+        lines = headers.format_lines(has_chosen_rank="routed_dp_rank" in changes)
         link = await engine.send(b"POST", headers.target, lines, body, with_key=headers.has_key)
         self._cleanup.callback(engine.links.give_back, link)
         return link

@@ -47,8 +47,7 @@ def take_transfer(prefill_body: bytes) -> Changes:
 
 def make_rooms(request: InferenceRequest, host: str, port: int | None, draw: Callable[[], int]) -> Changes:
     """Returns SGLang's fields: lists for a chat's choices and for a batch's prompts. Raises ``RefusalError``."""
-    choices = count_choices(request)
-    rooms = (choices if choices > 1 else 0) if request.route == CHAT else _count_prompts(request)
+    rooms = _count_batch(request)
     if rooms > MAX_ROOMS:
         raise RefusalError(400, "batch_too_large", f"a handover takes at most {MAX_ROOMS} prompts or choices")
     if not rooms:
@@ -59,8 +58,11 @@ def make_rooms(request: InferenceRequest, host: str, port: int | None, draw: Cal
     )
 
 
-def _count_prompts(request: InferenceRequest) -> int:
-    """Returns the size of a batch of prompts; 0 for a single prompt."""
+def _count_batch(request: InferenceRequest) -> int:
+    """Returns the number of a chat's choices or of a batch's prompts; 0 for a single one that is no list."""
+    if request.route == CHAT:
+        choices = count_choices(request)
+        return choices if choices > 1 else 0
     fields = request.fields
     prompt = fields.get("prompt") or fields.get("text") or fields.get("input_ids") or b""
     batch = _BATCH_START.match(prompt)

@@ -46,14 +46,10 @@ class ClientHeaders:
         self._headers.append((b"", REQUEST_ID.encode(), request_id.encode()))
         self._headers.append((b"", _REPORT_CUTS, b"1"))
 
-    @property
-    def lines(self) -> bytes:
-        return b"".join([b"%b: %b\r\n" % (name, value) for _, name, value in self._headers])
-
-    @property
-    def lines_without_rank(self) -> bytes:
-        """For SGLang, a client's header would outweigh the rank that the gateway has chosen."""
-        kept = [(name, value) for key, name, value in self._headers if key not in _RANK_HEADERS]
+    def format_lines(self, *, has_chosen_rank: bool) -> bytes:
+        """For SGLang, a client's header would outweigh the rank that the gateway has chosen, so it is left out."""
+        left_out = _RANK_HEADERS if has_chosen_rank else ()
+        kept = [(name, value) for key, name, value in self._headers if key not in left_out]
         return b"".join([b"%b: %b\r\n" % header for header in kept])
 
 
