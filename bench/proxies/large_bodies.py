@@ -38,6 +38,7 @@ FIELDS: Final[dict[str, Callable[[], bytes]]] = {
     "token ids": lambda: b'"prompt":[%b1]' % _fill(b"1,"),
     "empty messages": lambda: b'"messages":[%b{}]' % _fill(b"{},"),
     "NaNs": lambda: b'"prompt":[%b1]' % _fill(b"NaN,"),
+    "token ids and a NaN": lambda: b'"sampling_params":{"x":[%bNaN]}' % _fill(b"1,"),
     "top-level keys": lambda: b",".join(b'"%07d":1' % number for number in range(BODY_BYTES // 12)),
     "base64": lambda: _PICTURE % _make_picture(),
 }

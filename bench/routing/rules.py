@@ -38,16 +38,16 @@ class OurRule:
 
     def __init__(self, group: Group) -> None:
         self._engines = {
-            Lane(Cache(L1_TOKENS), engine.block_tokens, group.has_pool, engine.role == "decode"): engine
-            for engine in group.engines
+            Lane("", Cache(L1_TOKENS), each.block_tokens, group.has_pool, each.role == "decode"): each
+            for each in group.engines
         }
         self._lanes = list(self._engines)
         self._chooser = Chooser()
         self._chooser.size_pool(self._lanes)
 
     def place(self, turn: Turn) -> Placed:
-        lane = self._chooser.choose(self._lanes, turn.blocks)
-        return Placed(self._engines[lane], self._chooser.assign(lane, turn.blocks))
+        ticket = self._chooser.place(self._lanes, turn.blocks)
+        return Placed(self._engines[ticket.lane], ticket)
 
 
 class LMetricRule:

@@ -85,7 +85,7 @@ class _TurnMaker:
         ends = [*first_ends, *range(step_tokens, prompt_tokens, step_tokens), prompt_tokens]
         owners = [*prefixes, next(self._tails)]
         hashes = [hash((owners[min((end - 1) // self._block_tokens, len(prefixes))], end)) for end in ends]
-        return Blocks(hashes, ends)
+        return Blocks(hashes, ends, prompt_tokens)
 
 
 def generate(requests: int, seed: int = 1) -> Traffic:

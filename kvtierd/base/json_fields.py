@@ -9,15 +9,20 @@ import codecs
 import itertools
 import json
 import re
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from typing import Any, Final, NamedTuple, TypedDict, TypeVar
 
 import msgspec
 
 Text = bytes | memoryview
 """A piece of JSON in UTF-8."""
 
+T = TypeVar("T")
+Passes = Generator[None, None, T]
+"""Work that yields before each pass over a text, so that its caller can let others run. ``finish`` does it at once."""
+
 MAX_MEMBERS: Final = 10_000
+REPLACED_BYTES: Final = 4 * 1024**2  # in one pass
 MAX_SMALL_BYTES: Final = 65_536
 _NULL: Final = msgspec.Raw(b"null")
 _BEFORE_VALUE: Final = re.compile(rb'\s*+[{,]\s*+(?P<name>"(?>(?:[^"\\]++|\\.)*)")\s*+:\s*+')
@@ -28,6 +33,15 @@ _EXTENSIONS: Final = (
     (rb"\ud", rb"\u1"),
     (rb"\uD", rb"\u1"),
 )
+
+
+def finish(passes: Passes[T]) -> T:
+    try:
+        while True:
+            next(passes)
+    except StopIteration as end:
+        result: T = end.value
+        return result
 
 
 class Member(NamedTuple):
@@ -44,22 +58,21 @@ class FieldReader:
 
     def __init__(self, names: Iterable[str]) -> None:
         self._names = tuple(dict.fromkeys(names))
-        fields = [(name, msgspec.Raw, _NULL) for name in self._names]
-        self._decode = msgspec.json.Decoder(msgspec.defstruct("Fields", fields, gc=False)).decode
+        fields = TypedDict("fields", dict.fromkeys(self._names, msgspec.Raw), total=False)  # type: ignore[misc]
+        self._decode: Callable[[Text], Any] = msgspec.json.Decoder(fields).decode
 
     def read(self, text: Text) -> dict[str, memoryview]:
         """Returns the texts of those that are there and not null. Raises ``ValueError`` unless it is a JSON object."""
-        try:
-            values = msgspec.structs.astuple(self._decode(text))
-        except (msgspec.DecodeError, RecursionError):
-            return self._read_with_extensions(text)
-        pairs = zip(self._names, values, strict=True)
-        return {name: memoryview(value) for name, value in pairs if value != _NULL}
+        return finish(self.read_in_passes(text))
 
-    def _read_with_extensions(self, text: Text) -> dict[str, memoryview]:
+    def read_in_passes(self, text: Text) -> Passes[dict[str, memoryview]]:
+        yield
+        try:
+            return {name: memoryview(value) for name, value in self._decode(text).items() if value != _NULL}
+        except (msgspec.DecodeError, RecursionError):
+            members = yield from list_members(text)
         view = memoryview(text)
-        values = {member.name: view[member.value_start : member.end] for member in list_members(text)}
-        found = {name: values[name] for name in self._names if name in values}
+        found = {each.name: view[each.value_start : each.end] for each in members if each.name in self._names}
         return {name: value for name, value in found.items() if not starts_with(value, b"null")}
 
 
@@ -69,6 +82,8 @@ def starts_with(value: Text, start: bytes) -> bool:
 
 def to_utf8(body: bytes) -> bytes:
     """Returns JSON in any of its encodings as UTF-8 without a BOM. Raises ``ValueError``."""
+    if body.startswith(b'{"'):
+        return body
     encoding = json.detect_encoding(body)
     if encoding.startswith("utf-8"):
         return body.removeprefix(codecs.BOM_UTF8)
@@ -89,7 +104,7 @@ class _Key:
     """It equals no other, so that a dictionary keeps fields that have the same name."""
 
 
-def list_members(text: Text) -> list[Member]:
+def list_members(text: Text) -> Passes[list[Member]]:
     """Returns all fields in their order. Raises ``ValueError`` unless it is a JSON object with at most ``MAX_MEMBERS``."""
     keys = itertools.count(1)
 
@@ -98,9 +113,8 @@ def list_members(text: Text) -> list[Member]:
             raise ValueError(f"it has more than {MAX_MEMBERS:,} fields")
         return _Key()
 
-    strict_text = bytes(text)
-    for extension, replacement in _EXTENSIONS:
-        strict_text = strict_text.replace(extension, replacement)
+    strict_text = yield from _replace_extensions(text)
+    yield
     try:
         values = msgspec.json.decode(strict_text, type=dict[_Key, msgspec.Raw], dec_hook=make_key)
     except RecursionError:
@@ -113,6 +127,19 @@ def list_members(text: Text) -> list[Member]:
         end = before.end() + len(value)
         members.append(Member(json.loads(before["name"]), before.start("name"), before.end(), end))
     return members
+
+
+def _replace_extensions(text: Text) -> Passes[bytearray]:
+    strict_text = bytearray(text)
+    overlap_bytes = max(len(extension) for extension, _ in _EXTENSIONS)
+    for start in range(0, len(text), REPLACED_BYTES):
+        yield
+        span = slice(start, start + REPLACED_BYTES + overlap_bytes)
+        piece = strict_text[span]
+        for extension, replacement in _EXTENSIONS:
+            piece = piece.replace(extension, replacement)
+        strict_text[span] = piece
+    return strict_text
 
 
 def replace_fields(text: Text, members: Sequence[Member], changes: Mapping[str, Text | None]) -> list[Text]:

@@ -6,6 +6,7 @@ It works on the request's own bytes, so that a prompt of any shape costs no more
 from __future__ import annotations
 
 import contextlib
+import itertools
 import re
 from collections.abc import Mapping
 from typing import Final, NamedTuple
@@ -22,6 +23,7 @@ PROMPT_FIELDS: Final = (
 )  # fmt: skip
 BILLING_MARK: Final = b"x-anthropic-billing-header"
 PICTURE_BYTES: Final = 4096  # what stands for a picture has this size, which is about a thousand tokens
+BILLING_SEARCH_BYTES: Final = 32_768  # a list of messages has the line so near its start, or keeps it
 MAX_MESSAGES: Final = 200_000  # in a longer list, the billing line stays
 
 # Claude Code begins its system prompt with this line, and changes it with each request.
@@ -57,27 +59,29 @@ class Prompt(NamedTuple):
     without_billing_line: dict[str, bytes]
 
 
-def find_prompt(body: bytes, fields: Mapping[str, Text]) -> Prompt:
-    """Takes a request's JSON, and what a ``FieldReader`` of ``PROMPT_FIELDS`` has found in it."""
+def find_prompt(fields: Mapping[str, Text]) -> Prompt:
+    """Takes what a ``FieldReader`` of ``PROMPT_FIELDS`` has found in a request."""
     parts = {name: fields[name] for name in PROMPT_FIELDS if name in fields}
-    without_billing_line = _remove_billing_lines(body, parts)
+    without_billing_line = _remove_billing_lines(parts)
     parts |= without_billing_line
     for name, part in parts.items():
-        parts[name] = _replace_pictures(part, has_only_media=name in _MEDIA_FIELDS)
+        if len(part) >= PICTURE_BYTES:
+            parts[name] = _replace_pictures(part, has_only_media=name in _MEDIA_FIELDS)
     return Prompt(parts, without_billing_line)
 
 
-def _remove_billing_lines(body: bytes, parts: Mapping[str, Text]) -> dict[str, bytes]:
+def _remove_billing_lines(parts: Mapping[str, Text]) -> dict[str, bytes]:
     """Returns the changed fields. Only system texts change, since a user may quote such a line."""
     changed = {}
-    marks = body.count(BILLING_MARK)
-    for name in ("system", "instructions", "messages", "input"):
-        if not marks or name not in parts:
+    for name, part in parts.items():
+        if name in {"system", "instructions"}:
+            text = bytes(part)
+            new_text = _without_billing_line(text)
+        elif name in {"messages", "input"} and bytes(part[:BILLING_SEARCH_BYTES]).find(BILLING_MARK) >= 0:
+            text = bytes(part)
+            new_text = _without_in_system_messages(text)
+        else:
             continue
-        text = bytes(parts[name])
-        marks -= text.count(BILLING_MARK)
-        is_system_text = name in {"system", "instructions"}
-        new_text = _without_billing_line(text) if is_system_text else _without_in_system_messages(text)
         if new_text is not text:
             changed[name] = new_text
     return changed
@@ -102,7 +106,7 @@ def _without_billing_line(text: bytes) -> bytes:
 
 def _without_in_system_messages(text: bytes) -> bytes:
     """Returns ``text`` itself if no system message of that list has the line."""
-    if BILLING_MARK not in text or text.count(b",") > MAX_MESSAGES:
+    if text.count(b",") > MAX_MESSAGES:
         return text
     with contextlib.suppress(ValueError, RecursionError):
         messages = [bytes(message) for message in _split_list(text)]
@@ -124,8 +128,9 @@ def _replace_pictures(part: Text, *, has_only_media: bool) -> Text:
     text = b""
     pictures = []
     end = 0
-    for at in range(step, len(part), step):
-        if at < end or not _BASE64_RUN.match(part, at):
+    samples = map(_BASE64_RUN.match, itertools.repeat(part), range(step, len(part), step))
+    for run in filter(None, samples):
+        if (at := run.start()) < end:
             continue
         text = text or bytes(part)
         quote_at = text.rfind(b'"', 0, at)

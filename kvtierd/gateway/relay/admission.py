@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final, NamedTuple
+import time
+from typing import Final, NamedTuple, TypeVar
 
 from aiohttp import web
 
+from kvtierd.base.json_fields import Passes
 from kvtierd.gateway.relay.metric_names import QUEUE_TIMEOUT
 from kvtierd.gateway.relay.refusals import RefusalError
+
+T = TypeVar("T")
 
 BODY_SECONDS: Final = 300.0
 MIN_BUFFER_BYTES: Final = 1024**3  # for the bodies of all requests together
 LARGE_BODY_BYTES: Final = 1024**2
+TURN_SECONDS: Final = 0.02
 PAUSE_SECONDS: Final = 0.005
 SPARE_DESCRIPTORS: Final = 128  # for files, health checks and metrics
 
@@ -79,8 +84,13 @@ class Bodies:
         """Returns the body, which counts until it is given to ``release``. Raises ``RefusalError``."""
         parts: list[bytes] = []
         try:
-            async with asyncio.timeout(BODY_SECONDS):
-                await self._read_parts(client, parts)
+            if client.content.is_eof():
+                await self._read_parts(
+                    client, parts
+                )  # it has all come, and a timer would take longer than this
+            else:
+                async with asyncio.timeout(BODY_SECONDS):
+                    await self._read_parts(client, parts)
             body = b"".join(parts)
             parts.clear()
         except TimeoutError:
@@ -96,11 +106,20 @@ class Bodies:
     def release(self, body: bytes) -> None:
         self._free_bytes += len(body)
 
-    async def wait_for_turn(self, body: bytes) -> None:
-        """Call it before each pass over a body. Large ones then take turns, and all streams move between two passes."""
-        if len(body) > LARGE_BODY_BYTES:
-            async with self._turn:
-                await asyncio.sleep(PAUSE_SECONDS)
+    async def work_on(self, body: bytes, passes: Passes[T]) -> T:
+        """Bodies that are large or slow to read take turns, and all streams move between two of their passes."""
+        is_large = len(body) > LARGE_BODY_BYTES
+        due_seconds = time.monotonic() + TURN_SECONDS
+        try:
+            while True:
+                next(passes)
+                if is_large or time.monotonic() > due_seconds:
+                    async with self._turn:
+                        await asyncio.sleep(PAUSE_SECONDS)
+                    due_seconds = time.monotonic() + TURN_SECONDS
+        except StopIteration as end:
+            result: T = end.value
+            return result
 
     async def _read_parts(self, client: web.BaseRequest, parts: list[bytes]) -> None:
         """Appends the body to ``parts``, and takes each part's size from the free room."""

@@ -7,8 +7,10 @@ no tokenizer and no events from the engines. ``bench.routing`` drives it; ``docs
 from __future__ import annotations
 
 import bisect
+import collections
 import dataclasses
 import itertools
+import operator
 from collections.abc import Iterable, Sequence
 from typing import Final, Literal, NamedTuple
 
@@ -23,7 +25,13 @@ BLOCK_BYTES: Final = 2048
 FIRST_BLOCK_ENDS: Final = (256, 512, 1024)  # in each part of a prompt, so that short ones are recognised too
 
 LOAD_COST: Final = 0.1  # of a token that comes from the pool or from prefill
-WASTE_WEIGHT: Final = 6  # work that another lane would not have also delays all later requests
+WASTE_WEIGHT: Final = 12  # work that another lane would not have also delays all later requests
+OVERFLOW_COST: Final = (
+    0.25  # of a token beyond L1; requests share prefixes, and those that wait are backlog too
+)
+# Without a pool, of a token that a lane has lately stored beyond the others. Sessions that begin with the same tools
+# would otherwise crowd into one L1, and push each other out as they grow.
+INTAKE_COST: Final = 0.3
 REQUEST_TOKENS: Final = 256  # what a request costs even with a full hit, so that equal ones spread
 DECODE_REQUEST_TOKENS: Final = 4000  # a request slows each step of decode as much as these tokens of context
 CONTEXT_COST: Final = 0.25  # of a token that a decode lane holds; with more, sessions leave their L1
@@ -33,6 +41,7 @@ POOL_TO_L1: Final = 2  # the pool's assumed size, as a multiple of all L1 of its
 # These two bound the memory for one cache's blocks.
 MAX_CACHE_TOKENS: Final = 50_000_000
 MIN_BLOCK_TOKENS: Final = 64
+MAX_SESSIONS: Final = 100_000
 
 
 class Blocks(NamedTuple):
@@ -40,30 +49,26 @@ class Blocks(NamedTuple):
 
     hashes: Sequence[int] = ()
     ends: Sequence[int] = ()
-
-    @property
-    def tokens(self) -> int:
-        return self.ends[-1] if self.ends else 0
+    tokens: int = 0
 
 
 def hash_blocks(weights: str, parts: Iterable[Text]) -> Blocks:
     """``weights`` names the model or the adapter, since each has KV of its own."""
-    digest = xxh3_64_intdigest(weights.encode(errors="replace"))
-    hashes = []
+    seed = xxh3_64_intdigest(weights.encode(errors="replace")) >> 1
+    digests: list[int] = []
     ends = []
     earlier_bytes = 0
     for text in parts:
         part = memoryview(text)
         size_bytes = len(part)
-        first_ends = [end for end in FIRST_BLOCK_ENDS if end < size_bytes]
-        start = 0
-        for end in (*first_ends, *range(BLOCK_BYTES, size_bytes, BLOCK_BYTES), size_bytes):
-            digest = xxh3_64_intdigest(part[start:end], digest)
-            hashes.append(digest)
-            ends.append((earlier_bytes + end) // TOKEN_BYTES)
-            start = end
+        first_ends = FIRST_BLOCK_ENDS[: bisect.bisect_left(FIRST_BLOCK_ENDS, size_bytes)]
+        ends_bytes = [*first_ends, *range(BLOCK_BYTES, size_bytes, BLOCK_BYTES), size_bytes]
+        pieces = map(part.__getitem__, map(slice, (0, *ends_bytes), ends_bytes))
+        # Each block's seed has its number, so that their order counts.
+        digests += map(xxh3_64_intdigest, pieces, itertools.count(seed + len(digests)))
+        ends += [(earlier_bytes + end) // TOKEN_BYTES for end in ends_bytes]
         earlier_bytes += size_bytes
-    return Blocks(hashes, ends)
+    return Blocks(list(itertools.accumulate(digests, operator.xor)), ends, earlier_bytes // TOKEN_BYTES)
 
 
 class Cache:
@@ -80,12 +85,24 @@ class Cache:
     def count_known(self, blocks: Blocks) -> int:
         """Returns how many leading blocks it holds."""
         hashes = blocks.hashes
-        if not hashes or self._lacks(hashes[0]):
-            return 0
-        return bisect.bisect_left(hashes, True, lo=1, key=self._lacks)
+        young = self._young
+        old = self._old
+        forgotten_at = max(0, self._stored_tokens - self.capacity_tokens)
+        # It holds a block only with all before it, so this is a bisection. Most caches lack even the first.
+        known = 0
+        lacking = len(hashes)
+        probed = 0
+        while known < lacking:
+            block = hashes[probed]
+            if (young.get(block) or old.get(block, 0)) > forgotten_at:
+                known = probed + 1
+            else:
+                lacking = probed
+            probed = (known + lacking) // 2
+        return known
 
-    def add(self, blocks: Blocks) -> None:
-        known = self.count_known(blocks)
+    def add(self, blocks: Blocks, known: int) -> int:
+        """Takes the result of ``count_known`` too. Returns the tokens that are new to it."""
         new_tokens = blocks.tokens - _tokens_in(blocks, known)
         self._stored_tokens += max(new_tokens, MIN_BLOCK_TOKENS * (len(blocks.hashes) - known))
         if self._stored_tokens - self._young_since > self.capacity_tokens:
@@ -93,10 +110,7 @@ class Cache:
             self._young = {}
             self._young_since = self._stored_tokens
         self._young.update(zip(blocks.hashes, itertools.repeat(self._stored_tokens), strict=False))
-
-    def _lacks(self, block: int) -> bool:
-        used_at = self._young.get(block) or self._old.get(block)
-        return used_at is None or self._stored_tokens - used_at >= self.capacity_tokens
+        return new_tokens
 
 
 def _tokens_in(blocks: Blocks, count: int) -> int:
@@ -108,13 +122,16 @@ class Lane:
     """An engine, or a data-parallel rank of one: it has a queue and an L1 of its own.
 
     Attributes:
+        name: The same at all gateways.
         hit_unit_tokens: Its hits are multiples of this.
         only_decodes: It gets the prompt's KV from a prefill engine.
         backlog_tokens: The work of its requests that have no first token yet.
         held_tokens: The prompts of all its open requests.
+        intake_tokens: What its L1 has lately stored.
         last_turn: The number of the last request that it got.
     """
 
+    name: str = ""
     l1: Cache = dataclasses.field(default_factory=lambda: Cache(DEFAULT_L1_TOKENS))
     hit_unit_tokens: int = 1
     has_pool: bool = False
@@ -122,16 +139,18 @@ class Lane:
     backlog_tokens: int = 0
     open_requests: int = 0
     held_tokens: int = 0
+    intake_tokens: int = 0
     last_turn: int = 0
 
 
 class Ticket:
     """A request's share of a lane's load. Tell it of the first token, and of the end."""
 
-    __slots__ = ("_lane", "_prompt_tokens", "_work_tokens")
+    __slots__ = ("_is_open", "_prompt_tokens", "_work_tokens", "lane")
 
     def __init__(self, lane: Lane, work_tokens: int, prompt_tokens: int) -> None:
-        self._lane: Lane | None = lane
+        self.lane = lane
+        self._is_open = True
         self._work_tokens = work_tokens
         self._prompt_tokens = prompt_tokens
         lane.backlog_tokens += work_tokens
@@ -139,82 +158,111 @@ class Ticket:
         lane.held_tokens += prompt_tokens
 
     def on_first_token(self) -> None:
-        if self._lane is not None:
-            self._lane.backlog_tokens -= self._work_tokens
-            self._work_tokens = 0
+        self.lane.backlog_tokens -= self._work_tokens
+        self._work_tokens = 0
 
     def close(self) -> None:
-        self.on_first_token()
-        if self._lane is not None:
-            self._lane.open_requests -= 1
-            self._lane.held_tokens -= self._prompt_tokens
-            self._lane = None
+        if self._is_open:
+            self._is_open = False
+            self.on_first_token()
+            self.lane.open_requests -= 1
+            self.lane.held_tokens -= self._prompt_tokens
 
 
 class Chooser:
-    """One gateway's choices, for all models and roles."""
+    """The choices for all models and roles."""
 
     def __init__(self, policy: Policy = "cache_aware") -> None:
-        self.policy = policy
+        self._policy = policy
         self._pool = Cache(0)
         self._turns = itertools.count(1)
+        # By name, so that it keeps no lane that has left.
+        self._sessions: collections.OrderedDict[int, str] = collections.OrderedDict()
 
     def size_pool(self, lanes: Iterable[Lane]) -> None:
         """Takes all lanes, whenever they have changed."""
         l1_tokens = sum(lane.l1.capacity_tokens for lane in lanes if lane.has_pool)
         self._pool.capacity_tokens = min(POOL_TO_L1 * l1_tokens, MAX_CACHE_TOKENS)
 
-    def choose(self, lanes: Sequence[Lane], blocks: Blocks) -> Lane:
-        """Returns the best of lanes that have one role. Equal ones take turns. Changes nothing."""
-        if len(lanes) == 1:
-            return lanes[0]
-        if self.policy == "round_robin":
-            return min(lanes, key=lambda lane: lane.last_turn)
-        if self.policy == "least_load":
-            return min(lanes, key=lambda lane: (lane.open_requests, lane.last_turn))
-        pool_tokens = _tokens_in(blocks, self._pool.count_known(blocks))
-        known = [lane.l1.count_known(blocks) for lane in lanes]
-        works = [
-            _estimate_work(lane, blocks, count, pool_tokens) for lane, count in zip(lanes, known, strict=True)
-        ]
-        least_work = min(works)
-
-        def rank(index: int) -> tuple[float, bool, int]:
-            lane = lanes[index]
-            # This decides for a prompt that is shorter than the unit of hits.
-            is_new_there = known[index] < len(blocks.hashes)
-            return _estimate_cost(lane, blocks.tokens, works[index], least_work), is_new_there, lane.last_turn
-
-        return lanes[min(range(len(lanes)), key=rank)]
-
-    def assign(self, lane: Lane, blocks: Blocks) -> Ticket:
-        """Records that the lane gets the request."""
-        pool_tokens = _tokens_in(blocks, self._pool.count_known(blocks))
-        work_tokens = _estimate_work(lane, blocks, lane.l1.count_known(blocks), pool_tokens)
+    def place(self, lanes: Sequence[Lane], blocks: Blocks, session: int = 0) -> Ticket:
+        """Counts the request at the best of lanes that have one role. A session other than 0 stays where it is."""
+        known_to_pool = self._pool.count_known(blocks)
+        pool_tokens = _tokens_in(blocks, known_to_pool)
+        offers = []
+        for lane in self.follow_session(lanes, session) if session else lanes:
+            known = lane.l1.count_known(blocks)
+            offers.append((lane, known, _estimate_work(lane, blocks, known, pool_tokens)))
+        lane, known, work_tokens = self._choose(offers, blocks)
         lane.last_turn = next(self._turns)
-        lane.l1.add(blocks)
+        lane.intake_tokens += lane.l1.add(blocks, known)
+        if lane.intake_tokens > lane.l1.capacity_tokens:
+            for each in lanes:
+                each.intake_tokens //= 2
         if lane.has_pool and not lane.only_decodes:
-            self._pool.add(blocks)
+            self._pool.add(blocks, known_to_pool)
+        if session:
+            self._record_session(session, lane)
         return Ticket(lane, work_tokens, blocks.tokens)
+
+    def follow_session(self, lanes: Sequence[Lane], session: int) -> Sequence[Lane]:
+        """Returns the session's lane if that is one of them, and else all."""
+        name = self._sessions.get(session)
+        return [lane for lane in lanes if lane.name == name] or lanes
+
+    def _record_session(self, session: int, lane: Lane) -> None:
+        self._sessions[session] = lane.name
+        self._sessions.move_to_end(session)
+        if len(self._sessions) > MAX_SESSIONS:
+            self._sessions.popitem(last=False)
+
+    def _choose(self, offers: list[_Offer], blocks: Blocks) -> _Offer:
+        """Equal lanes take turns."""
+        if len(offers) == 1:
+            return offers[0]
+        ranks: list[tuple[float, ...]]
+        if self._policy == "round_robin":
+            ranks = [(lane.last_turn,) for lane, _, _ in offers]
+        elif self._policy == "least_load":
+            ranks = [(lane.open_requests, lane.last_turn) for lane, _, _ in offers]
+        else:
+            ranks = _rank_by_cost(offers, blocks)
+        return offers[ranks.index(min(ranks))]
+
+
+_Offer = tuple[Lane, int, int]
+"""A lane, the leading blocks that its L1 holds, and the request's work there."""
 
 
 def _estimate_work(lane: Lane, blocks: Blocks, known_blocks: int, pool_tokens: int) -> int:
     """Returns what the lane would have to do before the first token."""
     unit = lane.hit_unit_tokens
-    l1_hit = _tokens_in(blocks, known_blocks) // unit * unit
+    l1_hit = blocks.ends[known_blocks - 1] // unit * unit if known_blocks else 0
     if lane.only_decodes:
         return int(LOAD_COST * (blocks.tokens - l1_hit))
     hit = max(l1_hit, pool_tokens // unit * unit) if lane.has_pool else l1_hit
     return int(blocks.tokens - hit + LOAD_COST * (hit - l1_hit))
 
 
-def _estimate_cost(lane: Lane, prompt_tokens: int, work_tokens: int, least_work_tokens: int) -> float:
-    # A request that does not fit into L1 waits until others have ended.
-    overflow_tokens = max(0, lane.held_tokens + prompt_tokens - lane.l1.capacity_tokens)
-    wasted_tokens = WASTE_WEIGHT * (work_tokens - least_work_tokens)
-    wait_tokens = lane.backlog_tokens + least_work_tokens + wasted_tokens + overflow_tokens
-    if lane.only_decodes:
-        context_tokens = lane.held_tokens + DECODE_REQUEST_TOKENS * lane.open_requests
-        return wait_tokens + CONTEXT_COST * context_tokens
-    # Its prefill also holds up each request that is open there.
-    return (wait_tokens + REQUEST_TOKENS) * (lane.open_requests + 1)
+def _rank_by_cost(offers: list[_Offer], blocks: Blocks) -> list[tuple[float, ...]]:
+    least_work_tokens = min([work_tokens for _, _, work_tokens in offers])
+    least_intake_tokens = min([lane.intake_tokens for lane, _, _ in offers])
+    ranks: list[tuple[float, ...]] = []
+    for lane, known, work_tokens in offers:
+        wait_tokens: float = lane.backlog_tokens + least_work_tokens
+        wait_tokens += WASTE_WEIGHT * (work_tokens - least_work_tokens)
+        # A request that does not fit into L1 waits until others have ended.
+        wait_tokens += OVERFLOW_COST * max(0, lane.held_tokens + blocks.tokens - lane.l1.capacity_tokens)
+        if lane.only_decodes:
+            context_tokens = lane.held_tokens + DECODE_REQUEST_TOKENS * lane.open_requests
+            cost = wait_tokens + CONTEXT_COST * context_tokens
+        else:
+            if not lane.has_pool:
+                crowding_tokens = INTAKE_COST * (lane.intake_tokens - least_intake_tokens)
+                wait_tokens += min(
+                    crowding_tokens, WASTE_WEIGHT * blocks.tokens
+                )  # a short prompt evicts little
+            # Its prefill also holds up each request that is open there.
+            cost = (wait_tokens + REQUEST_TOKENS) * (lane.open_requests + 1)
+        is_new_there = known < len(blocks.hashes)  # this decides for a prompt below the unit of hits
+        ranks.append((cost, is_new_there, lane.last_turn))
+    return ranks

@@ -16,6 +16,7 @@ _RECOMPUTED: Final = re.compile(rb'"stop_(?:reason|sequence)"\s*:\s*"recomputed"
 _CUT_BY_GUARD: Final = b'{"error": {"type": "kvtierd_answer_cut"'  # the start of the handover guard's error
 _ABORTED: Final = re.compile(rb'"finish_reason"\s*:\s*(?:\{\s*"type"\s*:\s*)?"(?:abort|error)"')
 _FINISH_REASON: Final = re.compile(rb'"finish_reason"\s*:\s*["{]')
+_USUAL_END: Final = b"\ndata: [DONE]\n\n"  # spares the search below
 _LAST_EVENT: Final = re.compile(
     rb'^data: ?\[DONE\]|"type"\s*:\s*'
     rb'"(?:message_stop|response\.(?:completed|incomplete)|message-end|transcript\.text\.done)"',
@@ -71,6 +72,8 @@ RECOMPUTED: Final = Ending(503, "answer_cut", "the engine had no room to finish 
 
 def may_stop_at_mark(request: InferenceRequest) -> bool:
     """Returns whether "recomputed" is one of the client's own stop strings, and so no sign of a cut answer."""
+    if "stop" not in request.fields and "stop_sequences" not in request.fields:
+        return False
     stops = (request.option("stop"), request.option("stop_sequences"))
     return any(stop == "recomputed" or (isinstance(stop, list) and "recomputed" in stop) for stop in stops)
 
@@ -125,7 +128,7 @@ class StreamJudge:
     @property
     def has_sent_all(self) -> bool:
         """Whether the last event has passed. Clients leave then, without waiting for the end of the body."""
-        return _LAST_EVENT.search(self._last_lines) is not None
+        return self._last_lines.endswith(_USUAL_END) or _LAST_EVENT.search(self._last_lines) is not None
 
     def judge_end(self, *, is_complete: bool) -> Ending:
         """``is_complete``: the body has ended as HTTP requires."""

@@ -60,7 +60,7 @@ class Engine:
         self.key = ""
         self.planned_name = ""
         self.cards: dict[str, dict[str, Any]] = {}
-        self.lanes = [Lane(only_decodes=listing.role == "decode")]
+        self.lanes = [Lane(listing.id, only_decodes=listing.role == "decode")]
         self.links = EngineLinks(listing.url)
         self.failures = Failures()
         self.is_healthy = False
@@ -149,9 +149,10 @@ class Engine:
         self._knows_cache = True
         first, *_ = self.lanes
         lanes = shape.ranks if self._routes_to_ranks and self.is_sglang else 1
+        further_names = [f"{first.name}#{rank}" for rank in range(1, lanes)]
         self.lanes = [
             first,
-            *(Lane(only_decodes=first.only_decodes, has_pool=first.has_pool) for _ in range(1, lanes)),
+            *(Lane(name, only_decodes=first.only_decodes, has_pool=first.has_pool) for name in further_names),
         ]
         for lane in self.lanes:
             lane.l1 = Cache(shape.rank_tokens * shape.ranks // lanes)

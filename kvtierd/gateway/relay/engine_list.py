@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Generic, TypeVar
@@ -21,17 +20,17 @@ class _FollowedFile(Generic[T]):
 
     def __init__(self, path: Path, parse: Callable[[bytes], T], default: T) -> None:
         self.content = default
-        self._path = str(path)
+        self._path = path
         self._parse = parse
         self._version: object = None
 
     def refresh(self) -> bool:
         """Returns whether there is new content."""
         with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
-            status = os.stat(self._path)  # noqa: PTH116 - for each request, and pathlib takes several times as long
+            status = self._path.stat()
             version = (status.st_ino, status.st_mtime_ns, status.st_size)
             if version != self._version:
-                self.content = self._parse(Path(self._path).read_bytes())
+                self.content = self._parse(self._path.read_bytes())
                 self._version = version
                 return True
         return False
@@ -42,10 +41,12 @@ class EngineList:
 
     Attributes:
         version: Grows with each change of the list, and of an engine's health, names or lanes.
+        is_retired: The daemon's questions go to another relay, so nothing tells this one of a change.
     """
 
     def __init__(self, workers_file: str, *, routes_to_ranks: bool) -> None:
         self.version = 0
+        self.is_retired = False
         self.listed: list[Engine] = []
         self._workers = _FollowedFile[list[Listing]](Path(workers_file), _parse_workers, [])
         self._facts = _FollowedFile(facts_path(workers_file), RelayFacts.decode, RelayFacts())

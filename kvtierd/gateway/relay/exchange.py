@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import dataclasses
 import functools
 import secrets
@@ -93,7 +92,7 @@ class Exchange:
         self._response: web.StreamResponse | None = None  # the last attempt's
         self._delivering: Stream | None = None  # once it is set, no other attempt can follow
         # Of the present attempt:
-        self._cleanup = contextlib.ExitStack()
+        self._cleanups: list[Callable[[], object]] = []
         self._awaited: Engine  # the one whose fault a failure now would be
         self._facts: PrefillFacts | None = None
 
@@ -126,9 +125,12 @@ class Exchange:
         """Raises ``RefusalError`` if there is no engine to try."""
         self._facts = None
         try:
-            with self._cleanup:
+            try:
                 async with asyncio.timeout(self._shared.attempt_seconds):
                     ending = await self._ask()
+            finally:
+                while self._cleanups:
+                    self._cleanups.pop()()
         except _AnsweredError as refusal:
             ending = self._take_whole(refusal.link, refusal.body)
         except UnreachableError:
@@ -210,7 +212,7 @@ class Exchange:
             return await self._take(decode, decode_link)
         # Decode would wait minutes for a prefill that has failed. Its answer need not wait for prefill's.
         computing = asyncio.create_task(self._watch_prefill(prefill, prefill_link, decode_link))
-        self._cleanup.callback(computing.cancel)
+        self._cleanups.append(computing.cancel)
         try:
             ending = await self._take(decode, decode_link)
         except ConnectionError:
@@ -239,7 +241,7 @@ class Exchange:
 
     def _place(self, role: str) -> Place:
         place = self._shared.router.place(self._demand, role, self._tried)
-        self._cleanup.callback(place.ticket.close)
+        self._cleanups.append(place.ticket.close)
         return place
 
     async def _send(self, place: Place, changes: Changes) -> EngineLink:
@@ -251,7 +253,7 @@ class Exchange:
         headers = self._headers
         lines = headers.format_lines(has_chosen_rank="routed_dp_rank" in changes)
         link = await engine.send(b"POST", headers.target, lines, body, with_key=headers.has_key)
-        self._cleanup.callback(engine.links.give_back, link)
+        self._cleanups.append(functools.partial(engine.links.give_back, link))
         return link
 
     async def _take(self, place: Place, link: EngineLink) -> Ending:

@@ -9,7 +9,7 @@ from email.parser import BytesHeaderParser
 from email.utils import collapse_rfc2231_value
 from typing import Final
 
-from kvtierd.base.json_fields import MAX_SMALL_BYTES
+from kvtierd.base.json_fields import MAX_SMALL_BYTES, Passes
 from kvtierd.gateway.relay.refusals import RefusalError
 from kvtierd.gateway.relay.routes import (
     HANDOVER_FIELDS,
@@ -26,7 +26,7 @@ _CHARSETS: Final = frozenset({"utf-8", "utf8", "us-ascii", "iso-8859-1"})
 _OBJECT_START: Final = re.compile(rb"\s*\{")
 
 
-def parse_form(route: str, content_type: str, body: bytes) -> InferenceRequest:
+def parse_form(route: str, content_type: str, body: bytes) -> Passes[InferenceRequest]:
     """Raises ``RefusalError`` for a form that must not pass, or of which that is not sure."""
     form = Message()
     form["Content-Type"] = content_type
@@ -37,10 +37,11 @@ def parse_form(route: str, content_type: str, body: bytes) -> InferenceRequest:
         raise _refuse("send it as multipart/form-data, with one boundary")
     model = ""
     for head, content in _split_parts(body, boundary.encode(errors="surrogateescape")):
+        yield
         names = _list_names(head)
         refuse_handover_fields(name.partition("[")[0] for name in names)
         if any(name.startswith(NESTED_OPTIONS) for name in names):
-            _check_options(names, content)
+            yield from _check_options(names, content)
         if names == {"model"} and len(content) <= MAX_SMALL_BYTES:
             model = bytes(content).decode(errors="replace")
     return InferenceRequest(route, body, model)
@@ -80,12 +81,12 @@ def _list_names(head: bytes) -> set[str]:
     return names
 
 
-def _check_options(names: set[str], content: memoryview) -> None:
+def _check_options(names: set[str], content: memoryview) -> Passes[None]:
     """Engines take such a field as JSON, and clients also write ``vllm_xargs[NAME]``."""
     refuse_handover_fields(field for field in HANDOVER_FIELDS for name in names if field in name)
     if _OBJECT_START.match(content):
         try:
-            refuse_nested_handover(content)
+            yield from refuse_nested_handover(content)
         except ValueError as error:
             raise _refuse(f"its options are no JSON object: {error}") from None
 

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import functools
 import hmac
+import os
 import re
-import secrets
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from aiohttp import web
 
+from kvtierd.base.json_fields import Passes
 from kvtierd.base.prompts import find_prompt
 from kvtierd.base.secrets.client_keys import ClientKey, digest_key
 from kvtierd.gateway.relay import headers, reports
@@ -81,6 +82,7 @@ class Front:
     def retire(self, read_keys: Callable[[], Sequence[ClientKey]]) -> None:
         """From now on each answer closes its connection, and the keys are those that ``read_keys`` finds."""
         self._read_keys = read_keys
+        self._engines.is_retired = True
         self.follow_keys()
 
     def follow_keys(self) -> None:
@@ -155,9 +157,9 @@ class Front:
     def _choose_id(self, request: web.BaseRequest) -> str:
         """Returns the client's id if it is plain and has no key in it; else a new one."""
         given = request.headers.get(headers.REQUEST_ID, "")
-        if _OWN_ID.fullmatch(given) and not self._has_key_in(given, _find_key(request)):
+        if given and _OWN_ID.fullmatch(given) and not self._has_key_in(given, _find_key(request)):
             return given
-        return secrets.token_hex(12)
+        return os.urandom(12).hex()
 
     def _has_key_in(self, text: str, sent_key: str) -> bool:
         is_sent_key_secret = len(sent_key) > _MAX_DUMMY_KEY_CHARS
@@ -193,16 +195,11 @@ class Front:
         for_engines = headers.ClientHeaders(client, entry.id, has_key=bool(digest))
         body = await self._bodies.read(client)
         try:
-            await self._bodies.wait_for_turn(body)
-            request = _parse(client, body)
+            request = await self._bodies.work_on(body, _parse(client, body))
             wanted = await self._models.find(request.model)
             entry.served_name = wanted.served_name
             entry.model = request.model if self._models.has_name(request.model) else wanted.served_name
-            await self._bodies.wait_for_turn(body)
-            blocks, changes = _read_prompt(request, wanted)
-            if request.text and (changes or self._may_change_all or request.model in self._aliases):
-                await self._bodies.wait_for_turn(body)
-                request.locate_fields()
+            blocks, changes = await self._bodies.work_on(body, self._read_prompt(request, wanted))
             session = client.headers.get(_ROUTING_KEY, "") if self._has_sessions else ""
             demand = Demand(wanted, blocks, digest or client.remote or "", session)
             finish_head = functools.partial(self._finish_head, client, entry.id)
@@ -214,18 +211,22 @@ class Front:
         finally:
             self._bodies.release(body)
 
+    def _read_prompt(self, request: InferenceRequest, wanted: Wanted) -> Passes[tuple[Blocks, Changes]]:
+        """Returns the prompt's blocks, and the fields that engines get without a billing line."""
+        yield
+        prompt = find_prompt(request.fields)
+        parts = () if request.route in TOKENIZER_ROUTES else prompt.parts.values()
+        blocks = hash_blocks(f"{wanted.served_name}\0{wanted.adapter}", parts)
+        changes = prompt.without_billing_line
+        if request.text and (changes or self._may_change_all or request.model in self._aliases):
+            yield from request.locate_fields()  # now, since an attempt would do it in one pass
+        return blocks, changes
 
-def _parse(client: web.BaseRequest, body: bytes) -> InferenceRequest:
+
+def _parse(client: web.BaseRequest, body: bytes) -> Passes[InferenceRequest]:
     if client.path in FORM_ROUTES:
         return parse_form(client.path, client.headers.get("Content-Type", ""), body)
     return parse_request(client.path, body)
-
-
-def _read_prompt(request: InferenceRequest, wanted: Wanted) -> tuple[Blocks, Changes]:
-    """Returns the prompt's blocks, and the fields that engines get without a billing line."""
-    prompt = find_prompt(request.text, request.fields)
-    parts = () if request.route in TOKENIZER_ROUTES else prompt.parts.values()
-    return hash_blocks(f"{wanted.served_name}\0{wanted.adapter}", parts), prompt.without_billing_line
 
 
 def _find_key(request: web.BaseRequest) -> str:

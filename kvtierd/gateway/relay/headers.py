@@ -8,7 +8,7 @@ from typing import Final
 from aiohttp import web
 
 from kvtierd.gateway.relay.refusals import RefusalError
-from kvtierd.gateway.relay.routes import refuse_handover_headers
+from kvtierd.gateway.relay.routes import HANDOVER_HEADERS, refuse_handover
 
 Headers = list[tuple[str, str]]
 
@@ -22,8 +22,8 @@ _NOT_FOR_ENGINES: Final = frozenset(name.encode() for name in _HOP_HEADERS) | {
     b"host", b"expect", b"authorization", b"x-api-key", b"content-encoding", b"accept-encoding",
 }  # fmt: skip
 _RANK_HEADERS: Final = frozenset({b"x-data-parallel-rank", b"x-override-routed-dp-rank"})
-# With this, vLLM's handover guard says on every route that an answer is cut. Other engines ignore it.
-_REPORT_CUTS: Final = b"X-Kvtierd-Report-Cuts"
+# With the second, vLLM's handover guard says on every route that an answer is cut. Other engines ignore it.
+_OWN_LINES: Final = b"X-Request-Id: %b\r\nX-Kvtierd-Report-Cuts: 1\r\n"
 _PREFLIGHT_SECONDS: Final = 600
 
 
@@ -34,23 +34,27 @@ class ClientHeaders:
         has_key: The client has shown one. A gateway that asks for no key must not open an engine that does.
     """
 
-    __slots__ = ("_headers", "has_key", "target")
+    __slots__ = ("_lines", "_rank_lines", "has_key", "target")
 
     def __init__(self, client: web.BaseRequest, request_id: str, *, has_key: bool) -> None:
         self.has_key = has_key
         query = client.rel_url.raw_query_string
         self.target = (client.path + (f"?{query}" if query else "")).encode(errors="surrogateescape")
-        headers = [(name.lower(), name, value) for name, value in client.raw_headers]
-        refuse_handover_headers([key for key, _, _ in headers])
-        self._headers = [header for header in headers if header[0] not in _NOT_FOR_ENGINES]
-        self._headers.append((b"", REQUEST_ID.encode(), request_id.encode()))
-        self._headers.append((b"", _REPORT_CUTS, b"1"))
+        self._rank_lines = b""
+        lines = [_OWN_LINES % request_id.encode()]
+        for header in client.raw_headers:
+            name = header[0].lower()
+            if name in HANDOVER_HEADERS:
+                raise refuse_handover(name.decode())
+            if name in _RANK_HEADERS:
+                self._rank_lines += b"%b: %b\r\n" % header
+            elif name not in _NOT_FOR_ENGINES:
+                lines.append(b"%b: %b\r\n" % header)
+        self._lines = b"".join(lines)
 
     def format_lines(self, *, has_chosen_rank: bool) -> bytes:
         """For SGLang, a client's header would outweigh the rank that the gateway has chosen, so it is left out."""
-        left_out = _RANK_HEADERS if has_chosen_rank else ()
-        kept = [(name, value) for key, name, value in self._headers if key not in left_out]
-        return b"".join([b"%b: %b\r\n" % header for header in kept])
+        return self._lines if has_chosen_rank else self._lines + self._rank_lines
 
 
 def filter_answer_headers(headers: Iterable[tuple[str, str]]) -> Headers:

@@ -64,7 +64,10 @@ class EngineLink(asyncio.Protocol):
         self._transport.writelines((head, *body))
 
     def find_header(self, lowercase_name: str) -> str:
-        return next((value for name, value in self.headers if name.lower() == lowercase_name), "")
+        for name, value in self.headers:
+            if name.lower() == lowercase_name:
+                return value
+        return ""
 
     async def wait(self) -> None:
         """Returns at the answer's head, at its end, and at ``wake``. One task may wait."""

@@ -49,13 +49,14 @@ class Models:
 
     async def find(self, name: str) -> Wanted:
         """Without a name, finds the only model. Raises ``RefusalError`` if there are several."""
-        self._engines.refresh()
         if not name:
+            self._engines.refresh()
             return Wanted(self._find_only_model())
         wanted = self._look_up(name)
         if wanted.adapter:
             self._begin_asking(ADAPTERS_FRESH_SECONDS)  # engines load and unload them while they run
         elif not wanted.served_name:
+            self._engines.refresh()
             await self._ask_for_cards()
             wanted = self._look_up(name)
         return wanted
@@ -78,9 +79,9 @@ class Models:
 
     def _look_up(self, name: str) -> Wanted:
         self._follow_engines()
-        for served_name in (name, self._aliases.get(name, "")):
-            if served_name in self._models:
-                return Wanted(served_name)
+        served_name = name if name in self._models else self._aliases.get(name, "")
+        if served_name in self._models:
+            return Wanted(served_name)
         if (served_name := self._served_names.get(name, "")) in self._models:
             return Wanted(served_name, name)
         base_name, _, adapter = name.partition(":")  # SGLang's way to name an adapter

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import datetime
+import functools
 import json
 import os
 import queue
+import select
 import threading
 import time
 from collections.abc import Iterable
@@ -22,6 +23,7 @@ from kvtierd.gateway.relay.engine import Engine
 MAX_WAITING_LINES: Final = 20_000
 GATHER_SECONDS: Final = 0.02
 _CLIENT_LEFT: Final = Ending(499)
+_encode: Final = json.JSONEncoder(ensure_ascii=False, check_circular=False).encode
 
 
 @dataclasses.dataclass(slots=True)
@@ -53,10 +55,11 @@ class RequestLog:
 
     def __init__(self, fd: int = 1) -> None:
         self._fd = fd
-        self._waiting: queue.Queue[tuple[LogEntry, float, float] | None] = queue.Queue(MAX_WAITING_LINES)
+        self._waiting: queue.SimpleQueue[tuple[LogEntry, float, float] | None] = queue.SimpleQueue()
         registry = self._registry = CollectorRegistry()
         labels = ("path", "status_code", "error_code", "model")
-        self._responses = Counter(metric_names.RESPONSES, "Responses to clients.", labels, registry=registry)
+        responses = Counter(metric_names.RESPONSES, "Responses to clients.", labels, registry=registry)
+        self._find_counter = functools.cache(responses.labels)
         self._retries = Counter(metric_names.RETRIES, "Attempts after a request's first.", registry=registry)
         self._dropped = Counter(
             metric_names.DROPPED_LINES, "Requests without a line in the log.", registry=registry
@@ -69,12 +72,12 @@ class RequestLog:
         self._writer.start()
 
     def add(self, entry: LogEntry) -> None:
-        self._responses.labels(entry.path, entry.ending.status, entry.ending.error, entry.served_name).inc()
+        self._find_counter(entry.path, entry.ending.status, entry.ending.error, entry.served_name).inc()
         if entry.retries:
             self._retries.inc(entry.retries)
-        try:
-            self._waiting.put_nowait((entry, time.time(), time.monotonic() - entry.began_seconds))
-        except queue.Full:
+        if self._waiting.qsize() < MAX_WAITING_LINES:
+            self._waiting.put((entry, time.time(), time.monotonic() - entry.began_seconds))
+        else:
             self._dropped.inc()
 
     def render_metrics(self, in_flight: int, engines: Iterable[Engine]) -> bytes:
@@ -87,20 +90,31 @@ class RequestLog:
 
     def close(self) -> None:
         """Waits briefly for the lines that are left."""
-        with contextlib.suppress(queue.Full):
-            self._waiting.put_nowait(None)
+        self._waiting.put(None)
         self._writer.join(1)
 
     def _write_lines(self) -> None:
+        lines = b""
         while (waiting := self._waiting.get()) is not None:
-            try:
-                # One write, so that the lines of a retired relay cannot split it.
-                os.write(self._fd, format_line(*waiting).encode(errors="backslashreplace"))
-            except OSError:
-                self._dropped.inc()
+            line = format_line(*waiting).encode(errors="backslashreplace")
+            # Up to this size a write is atomic, so that the lines of a retired relay cannot split it.
+            if len(lines) + len(line) > select.PIPE_BUF:
+                self._write(lines)
+                lines = b""
+            lines += line
             if self._waiting.empty():
-                # A wake-up for each line would take the GIL from each next request.
-                time.sleep(GATHER_SECONDS)
+                self._write(lines)
+                lines = b""
+                time.sleep(
+                    GATHER_SECONDS
+                )  # a wake-up for each line would take the GIL from each next request
+        self._write(lines)
+
+    def _write(self, lines: bytes) -> None:
+        try:
+            os.write(self._fd, lines)
+        except OSError:
+            self._dropped.inc(lines.count(b"\n"))
 
 
 def format_line(entry: LogEntry, ended_unix_seconds: float, duration_seconds: float) -> str:
@@ -117,4 +131,4 @@ def format_line(entry: LogEntry, ended_unix_seconds: float, duration_seconds: fl
         "seconds": round(duration_seconds, 3),
     }
     error = {"error": entry.ending.error} if entry.ending.error else {}
-    return json.dumps(fields | error, ensure_ascii=False) + "\n"
+    return _encode(fields | error) + "\n"

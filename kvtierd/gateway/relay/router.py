@@ -1,19 +1,18 @@
-"""Finds the engines that may serve a request, and lets its session or the chooser pick a lane of them."""
+"""Finds the engines that may serve a request, and lets the chooser pick a lane of them."""
 
 from __future__ import annotations
 
-import collections
 import time
 from collections.abc import Callable, Collection
-from typing import Final, NamedTuple
+from typing import NamedTuple
+
+from xxhash import xxh3_64_intdigest
 
 from kvtierd.gateway.relay.choice import Blocks, Chooser, Lane, Policy, Ticket
 from kvtierd.gateway.relay.engine import Engine
 from kvtierd.gateway.relay.engine_list import EngineList
 from kvtierd.gateway.relay.models import Wanted
 from kvtierd.gateway.relay.refusals import RefusalError
-
-MAX_SESSIONS: Final = 100_000
 
 
 class Demand(NamedTuple):
@@ -39,15 +38,14 @@ class Place(NamedTuple):
 
 
 class Router:
-    """Keeps the sessions, and what the chooser knows."""
+    """Keeps the chooser's lanes in step with the listed engines."""
 
     def __init__(self, engines: EngineList, policy: Policy) -> None:
         self._engines = engines
         self._chooser = Chooser(policy)
         self._version = -1
         self._healthy: dict[tuple[str, str], list[Engine]] = {}  # by served name and role
-        # By the session's hash, so that it keeps neither a client's text nor an engine that has left.
-        self._sessions: collections.OrderedDict[int, tuple[str, int]] = collections.OrderedDict()
+        self._owners: dict[Lane, tuple[Engine, int | None]] = {}  # with the rank
 
     def require_engines(self, wanted: Wanted, role: str) -> list[Engine]:
         """Returns the healthy ones for that name. Raises ``RefusalError`` if there is none."""
@@ -61,45 +59,44 @@ class Router:
     def place(self, demand: Demand, role: str, tried: Collection[Engine]) -> Place:
         """Chooses an engine, and counts the request there. Raises ``RefusalError`` if there is none."""
         engines = self.require_engines(demand.wanted, role)
-        now_seconds = time.monotonic()
-        if adapter := demand.wanted.adapter:
-            engines = _prefer(engines, lambda engine: adapter in engine.cards)
-        engines = _prefer(engines, lambda engine: not engine.is_unreachable)
-        engines = _prefer(engines, lambda engine: engine not in tried)
-        engines = _prefer(engines, lambda e: not e.failures.is_avoided_by(demand.client, now_seconds))
-        owners = {lane: engine for engine in engines for lane in engine.lanes}
-        session = hash((demand.session, demand.wanted.served_name, role))
-        lane = self._find_session(session, engines) if demand.session else None
-        lane = lane or self._chooser.choose(list(owners), demand.blocks)
-        engine = owners[lane]
-        rank = engine.lanes.index(lane)
-        if demand.session:
-            self._record_session(session, engine, rank)
-        return Place(
-            engine, rank if len(engine.lanes) > 1 else None, self._chooser.assign(lane, demand.blocks)
-        )
-
-    def _find_session(self, session: int, engines: list[Engine]) -> Lane | None:
-        engine_id, rank = self._sessions.get(session, ("", 0))
-        return next((engine.lanes[rank] for engine in engines if engine.listing.id == engine_id), None)
-
-    def _record_session(self, session: int, engine: Engine, rank: int) -> None:
-        self._sessions[session] = (engine.listing.id, rank)
-        self._sessions.move_to_end(session)
-        if len(self._sessions) > MAX_SESSIONS:
-            self._sessions.popitem(last=False)
+        doubtful = [engine for engine in engines if engine.is_unreachable or engine.failures.by_client]
+        if doubtful or tried or demand.wanted.adapter:
+            engines = _narrow(engines, demand, tried)
+        lanes = [lane for engine in engines for lane in engine.lanes]
+        session = _hash_session(demand, role) if demand.session else 0
+        ticket = self._chooser.place(lanes, demand.blocks, session)
+        return Place(*self._owners[ticket.lane], ticket)
 
     def _follow_engines(self) -> None:
         engines = self._engines
-        engines.refresh()  # a request may have waited in the queue, or at another engine
+        if engines.is_retired:
+            engines.refresh()
         if self._version == engines.version:
             return
         self._version = engines.version
         self._healthy = {}
+        self._owners = {}
         for engine in engines.listed:
+            for rank, lane in enumerate(engine.lanes):
+                self._owners[lane] = (engine, rank if len(engine.lanes) > 1 else None)
             if engine.is_healthy:
                 self._healthy.setdefault((engine.served_name, engine.listing.role), []).append(engine)
-        self._chooser.size_pool(lane for engine in engines.listed for lane in engine.lanes)
+        self._chooser.size_pool(self._owners)
+
+
+def _hash_session(demand: Demand, role: str) -> int:
+    return xxh3_64_intdigest(
+        f"{demand.wanted.served_name}\0{role}\0{demand.session}".encode(errors="replace")
+    )
+
+
+def _narrow(engines: list[Engine], demand: Demand, tried: Collection[Engine]) -> list[Engine]:
+    now_seconds = time.monotonic()
+    if adapter := demand.wanted.adapter:
+        engines = _prefer(engines, lambda engine: adapter in engine.cards)
+    engines = _prefer(engines, lambda engine: not engine.is_unreachable)
+    engines = _prefer(engines, lambda engine: engine not in tried)
+    return _prefer(engines, lambda engine: not engine.failures.is_avoided_by(demand.client, now_seconds))
 
 
 def _prefer(engines: list[Engine], is_preferred: Callable[[Engine], bool]) -> list[Engine]:

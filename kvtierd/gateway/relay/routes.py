@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from kvtierd.base import json_fields
-from kvtierd.base.json_fields import FieldReader, Member, Text, parse_small
+from kvtierd.base.json_fields import FieldReader, Member, Passes, Text, parse_small
 from kvtierd.base.prompts import PROMPT_FIELDS
 from kvtierd.gateway.relay.refusals import RefusalError
 
@@ -43,8 +43,8 @@ HANDOVER_HEADERS: Final = frozenset({
 })  # fmt: skip
 NESTED_OPTIONS: Final = ("vllm_xargs", "sampling_params")
 _OPTIONS: Final = ("model", "n", "return_logprob", "stop", "stop_sequences", "routed_dp_rank")
-_read_fields: Final = FieldReader([*_OPTIONS, *PROMPT_FIELDS, *NESTED_OPTIONS, *sorted(HANDOVER_FIELDS)]).read
-_read_handover: Final = FieldReader(sorted(HANDOVER_FIELDS)).read
+_FIELDS: Final = FieldReader([*_OPTIONS, *PROMPT_FIELDS, *NESTED_OPTIONS, *sorted(HANDOVER_FIELDS)])
+_NESTED_FIELDS: Final = FieldReader(sorted(HANDOVER_FIELDS))
 
 Changes = Mapping[str, Text | None]
 """By field of a request, the JSON that an engine gets in place of the client's; ``None`` removes the field."""
@@ -71,11 +71,11 @@ class InferenceRequest:
         """Returns the parsed value of a small field; ``None`` if there is none."""
         return parse_small(self.fields.get(name))
 
-    def locate_fields(self) -> list[Member]:
+    def locate_fields(self) -> Passes[list[Member]]:
         """Its first call costs a pass over the body. Raises ``RefusalError``."""
         if self._members is None:
             try:
-                self._members = json_fields.list_members(self.text)
+                self._members = yield from json_fields.list_members(self.text)
             except ValueError as error:
                 raise RefusalError(400, "invalid_json", f"the body cannot be changed: {error}") from None
         return self._members
@@ -84,18 +84,19 @@ class InferenceRequest:
         """Returns the body for an engine, in pieces. Without changes, it is the client's."""
         if not changes or not self.text:
             return [self.body]
-        return json_fields.replace_fields(self.text, self.locate_fields(), changes)
+        return json_fields.replace_fields(self.text, json_fields.finish(self.locate_fields()), changes)
 
 
-def parse_request(route: str, body: bytes) -> InferenceRequest:
+def parse_request(route: str, body: bytes) -> Passes[InferenceRequest]:
     """Raises ``RefusalError`` for a body that is no JSON object, or that must not pass."""
     try:
+        yield
         text = json_fields.to_utf8(body)
-        fields = _read_fields(text)
+        fields = yield from _FIELDS.read_in_passes(text)
         refuse_handover_fields(fields)
         for name in NESTED_OPTIONS:
             if name in fields and json_fields.starts_with(fields[name], b"{"):
-                refuse_nested_handover(fields[name])
+                yield from refuse_nested_handover(fields[name])
     except ValueError as error:
         raise RefusalError(400, "invalid_json", f"the body is no JSON object: {error}") from None
     model = parse_small(fields.get("model"))
@@ -105,21 +106,15 @@ def parse_request(route: str, body: bytes) -> InferenceRequest:
 def refuse_handover_fields(names: Iterable[str]) -> None:
     """Raises ``RefusalError`` if one of them is a field of a handover."""
     if found := HANDOVER_FIELDS.intersection(names):
-        raise _refuse_handover(min(found))
+        raise refuse_handover(min(found))
 
 
-def refuse_nested_handover(options: Text) -> None:
+def refuse_nested_handover(options: Text) -> Passes[None]:
     """Raises ``RefusalError`` if the JSON object has a field of a handover, and ``ValueError`` if it is none."""
-    refuse_handover_fields(_read_handover(options))
+    refuse_handover_fields((yield from _NESTED_FIELDS.read_in_passes(options)))
 
 
-def refuse_handover_headers(lowercase_names: Iterable[bytes]) -> None:
-    """Raises ``RefusalError`` if one of a client's headers would set a field of a handover."""
-    if found := HANDOVER_HEADERS.intersection(lowercase_names):
-        raise _refuse_handover(min(found).decode())
-
-
-def _refuse_handover(name: str) -> RefusalError:
+def refuse_handover(name: str) -> RefusalError:
     return RefusalError(400, "handover_field", f"only the gateway sets {name}; leave it out")
 
 

@@ -35,7 +35,7 @@ def _text_without_billing_line(text: str, skips: Skips, where: str) -> str:
     # The rest cannot change. The line breaks after the line belong to it.
     rest = text.partition("\n")[2].lstrip("\r\n")
     written = json.dumps(text[: len(text) - len(rest)]).encode()
-    changed = find_prompt(written, {"system": written}).without_billing_line
+    changed = find_prompt({"system": written}).without_billing_line
     if not changed:
         return text
     skips.add(BILLING_LINE_SKIP, where)
@@ -51,5 +51,5 @@ def is_media(part: dict[str, Any]) -> bool:
 def with_hashed_media(part_json: str) -> str:
     """Returns the JSON of such a part with what stands for its data."""
     written = part_json.encode("utf-8", "surrogatepass")
-    hashed = find_prompt(written, {"input": written}).parts["input"]
+    hashed = find_prompt({"input": written}).parts["input"]
     return bytes(hashed).decode("utf-8", "surrogatepass")

@@ -14,7 +14,7 @@ LINE = "x-anthropic-billing-header: cc_version=2.1.0.a1b; cc_entrypoint=cli; cch
 
 def find(**fields):
     body = json.dumps(fields).encode()
-    return find_prompt(body, FieldReader(PROMPT_FIELDS).read(body))
+    return find_prompt(FieldReader(PROMPT_FIELDS).read(body))
 
 
 def parts(**fields):

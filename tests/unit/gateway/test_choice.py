@@ -18,14 +18,13 @@ def prompt(*texts, weights="m"):
 
 class Lab:
     def __init__(self, count, policy="cache_aware", **fields):
-        self.lanes = [Lane(**fields) for _ in range(count)]
+        self.lanes = [Lane(str(number), **fields) for number in range(count)]
         self.chooser = Chooser(policy)
         self.chooser.size_pool(self.lanes)
 
-    def begin(self, blocks, at=None):
-        lane = self.chooser.choose(self.lanes, blocks) if at is None else self.lanes[at]
-        self.ticket = self.chooser.assign(lane, blocks)
-        return self.lanes.index(lane)
+    def begin(self, blocks, at=None, session=0):
+        self.ticket = self.chooser.place(self.lanes if at is None else [self.lanes[at]], blocks, session)
+        return self.lanes.index(self.ticket.lane)
 
     def serve(self, blocks, at=None):
         number = self.begin(blocks, at)
@@ -64,8 +63,38 @@ def test_with_a_pool_a_dialogue_leaves_a_busy_lane_sooner(has_pool, lane):
     assert lab.serve(prompt(text(40_000, 0), text(500, 2))) == lane
 
 
-def test_work_waits_only_until_the_first_token():
+def test_without_a_pool_sessions_that_share_their_tools_do_not_crowd_into_one_l1():
+    lab = Lab(4)
+    counts = collections.Counter()
+    for seed in range(1, 13):
+        first = lab.serve(prompt(text(5000, 0), text(2000, seed)))
+        assert lab.serve(prompt(text(5000, 0), text(2000, seed), text(120_000, -seed))) == first
+        counts[first] += 1
+    assert max(counts.values()) * 127_000 <= lab.lanes[0].l1.capacity_tokens
+
+
+def test_without_a_pool_a_short_prompt_still_avoids_the_lane_that_has_work():
     lab = Lab(2)
+    lab.serve(prompt(text(400_000, 0)), at=0)
+    lab.begin(prompt(text(5000, 1)), at=1)
+    assert lab.serve(prompt(text(100, 2))) == 0
+
+
+def test_blocks_in_another_order_are_another_prompt():
+    start, first, second = (text(512, seed) for seed in range(3))
+    assert prompt(start, first, second).hashes[-1] != prompt(start, second, first).hashes[-1]
+
+
+def test_a_session_stays_at_its_lane_however_busy_that_is():
+    lab = Lab(2)
+    lanes = [
+        lab.begin(prompt(text(9000, seed)), session=session) for seed, session in enumerate((7, 7, 7, 8))
+    ]
+    assert lanes == [0, 0, 0, 1]
+
+
+def test_work_waits_only_until_the_first_token():
+    lab = Lab(2, has_pool=True)
     lab.begin(prompt(text(100, 0)), at=1)
     lab.begin(prompt(text(100, 1)), at=1)
     lab.begin(prompt(text(50_000, 2)), at=0)
@@ -86,10 +115,10 @@ def test_many_equal_requests_at_once_spread(fields, tokens):
 def test_a_cache_forgets_what_has_not_been_used_since_it_filled():
     cache = Cache(10_000)
     kept, lost = prompt(text(2048, 0)), prompt(text(2048, 1))
-    cache.add(lost)
+    cache.add(lost, 0)
     for seed in range(2, 20):
-        cache.add(kept)
-        cache.add(prompt(text(2048, seed)))
+        cache.add(kept, cache.count_known(kept))
+        cache.add(prompt(text(2048, seed)), 0)
     assert (cache.count_known(kept), cache.count_known(lost)) == (len(kept.hashes), 0)
 
 

@@ -1,12 +1,14 @@
 """What the relay makes of a request, and its log."""
 
+import asyncio
 import json
 import os
 
 import pytest
 
+from kvtierd.base.json_fields import finish
 from kvtierd.gateway.relay import request_log
-from kvtierd.gateway.relay.admission import plan_descriptors
+from kvtierd.gateway.relay.admission import Bodies, plan_descriptors
 from kvtierd.gateway.relay.cache_shape import CacheShape, read_sglang_shape, read_vllm_shape
 from kvtierd.gateway.relay.endings import SERVED, STREAM_BROKEN, StreamJudge, judge_whole
 from kvtierd.gateway.relay.failures import AVOIDED_SECONDS, Failures
@@ -32,13 +34,13 @@ from kvtierd.gateway.relay.routes import CHAT, parse_request
 )
 def test_what_is_no_request_or_sets_a_handover_is_refused(body):
     with pytest.raises(RefusalError) as raised:
-        parse_request(CHAT, body)
+        finish(parse_request(CHAT, body))
     assert raised.value.status == 400
 
 
 def form(*parts, content_type="multipart/form-data; boundary=b"):
     body = b"".join(b"--b\r\nContent-Disposition: form-data; %b\r\n\r\n%b\r\n" % part for part in parts)
-    return parse_form("/v1/audio/transcriptions", content_type, body + b"--b--\r\n")
+    return finish(parse_form("/v1/audio/transcriptions", content_type, body + b"--b--\r\n"))
 
 
 def test_a_form_tells_its_model_and_its_file_may_hold_anything():
@@ -203,3 +205,11 @@ def test_a_log_that_takes_nothing_holds_no_request_up(monkeypatch):
     os.close(pipe)
     assert '200"} 2000' in metrics
     assert float(metrics.partition("\nkvtierd_gateway_dropped_log_lines_total ")[2].split()[0]) > 1000
+
+
+async def test_others_run_while_a_small_form_with_slow_heads_is_read():
+    part = b"--b\r\nContent-Disposition: form-data" + b";" * 4000 + b"\r\n\r\nx\r\n"
+    body = part * 60 + b"--b--\r\n"
+    other = asyncio.create_task(asyncio.sleep(0))
+    await Bodies(len(body)).work_on(body, parse_form("/", "multipart/form-data; boundary=b", body))
+    assert other.done()
