@@ -25,13 +25,13 @@ BLOCK_BYTES: Final = 2048
 FIRST_BLOCK_ENDS: Final = (256, 512, 1024)  # in each part of a prompt, so that short ones are recognised too
 
 LOAD_COST: Final = 0.1  # of a token that comes from the pool or from prefill
-WASTE_WEIGHT: Final = 12  # work that another lane would not have also delays all later requests
+WASTE_WEIGHT: Final = 10  # work that another lane would not have also delays all later requests
 OVERFLOW_COST: Final = (
     0.25  # of a token beyond L1; requests share prefixes, and those that wait are backlog too
 )
 # Without a pool, of a token that a lane has lately stored beyond the others. Sessions that begin with the same tools
 # would otherwise crowd into one L1, and push each other out as they grow.
-INTAKE_COST: Final = 0.3
+INTAKE_COST: Final = 0.25
 REQUEST_TOKENS: Final = 256  # what a request costs even with a full hit, so that equal ones spread
 DECODE_REQUEST_TOKENS: Final = 4000  # a request slows each step of decode as much as these tokens of context
 CONTEXT_COST: Final = 0.25  # of a token that a decode lane holds; with more, sessions leave their L1
@@ -236,7 +236,8 @@ _Offer = tuple[Lane, int, int]
 def _estimate_work(lane: Lane, blocks: Blocks, known_blocks: int, pool_tokens: int) -> int:
     """Returns what the lane would have to do before the first token."""
     unit = lane.hit_unit_tokens
-    l1_hit = blocks.ends[known_blocks - 1] // unit * unit if known_blocks else 0
+    room_tokens = max(0, lane.l1.capacity_tokens - lane.held_tokens)  # open requests push all else out
+    l1_hit = min(blocks.ends[known_blocks - 1], room_tokens) // unit * unit if known_blocks else 0
     if lane.only_decodes:
         return int(LOAD_COST * (blocks.tokens - l1_hit))
     hit = max(l1_hit, pool_tokens // unit * unit) if lane.has_pool else l1_hit

@@ -80,6 +80,19 @@ def test_without_a_pool_a_short_prompt_still_avoids_the_lane_that_has_work():
     assert lab.serve(prompt(text(100, 2))) == 0
 
 
+@pytest.mark.parametrize(("open_requests", "lane"), [(2, 0), (4, 1)])
+def test_a_session_leaves_a_lane_whose_open_requests_have_pushed_it_out(open_requests, lane):
+    lab = Lab(2)
+    sessions = [prompt(text(120_000, seed)) for seed in range(open_requests + 1)]
+    for session in sessions[1:]:
+        lab.serve(session, at=0)
+    lab.serve(sessions[0], at=0)
+    for session in sessions[1:]:
+        lab.begin(session, at=0)
+        lab.ticket.on_first_token()
+    assert lab.serve(sessions[0]) == lane
+
+
 def test_blocks_in_another_order_are_another_prompt():
     start, first, second = (text(512, seed) for seed in range(3))
     assert prompt(start, first, second).hashes[-1] != prompt(start, second, first).hashes[-1]
