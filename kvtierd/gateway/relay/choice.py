@@ -25,13 +25,14 @@ BLOCK_BYTES: Final = 2048
 FIRST_BLOCK_ENDS: Final = (256, 512, 1024)  # in each part of a prompt, so that short ones are recognised too
 
 LOAD_COST: Final = 0.1  # of a token that comes from the pool or from prefill
-WASTE_WEIGHT: Final = 10  # work that another lane would not have also delays all later requests
+WASTE_WEIGHT: Final = 9  # work that another lane would not have also delays all later requests
 OVERFLOW_COST: Final = (
     0.25  # of a token beyond L1; requests share prefixes, and those that wait are backlog too
 )
 # Without a pool, of a token that a lane has lately stored beyond the others. Sessions that begin with the same tools
 # would otherwise crowd into one L1, and push each other out as they grow.
-INTAKE_COST: Final = 0.25
+INTAKE_COST: Final = 0.2
+RENEWED_SHARE: Final = 0.05  # of each prompt, which counts as stored anew: its session keeps that room
 REQUEST_TOKENS: Final = 256  # what a request costs even with a full hit, so that equal ones spread
 DECODE_REQUEST_TOKENS: Final = 4000  # a request slows each step of decode as much as these tokens of context
 CONTEXT_COST: Final = 0.25  # of a token that a decode lane holds; with more, sessions leave their L1
@@ -127,6 +128,7 @@ class Lane:
         only_decodes: It gets the prompt's KV from a prefill engine.
         backlog_tokens: The work of its requests that have no first token yet.
         held_tokens: The prompts of all its open requests.
+        running_tokens: Those of them that have had their first token.
         intake_tokens: What its L1 has lately stored.
         last_turn: The number of the last request that it got.
     """
@@ -139,6 +141,7 @@ class Lane:
     backlog_tokens: int = 0
     open_requests: int = 0
     held_tokens: int = 0
+    running_tokens: int = 0
     intake_tokens: int = 0
     last_turn: int = 0
 
@@ -146,11 +149,11 @@ class Lane:
 class Ticket:
     """A request's share of a lane's load. Tell it of the first token, and of the end."""
 
-    __slots__ = ("_is_open", "_prompt_tokens", "_work_tokens", "lane")
+    __slots__ = ("_is_open", "_is_waiting", "_prompt_tokens", "_work_tokens", "lane")
 
     def __init__(self, lane: Lane, work_tokens: int, prompt_tokens: int) -> None:
         self.lane = lane
-        self._is_open = True
+        self._is_open = self._is_waiting = True
         self._work_tokens = work_tokens
         self._prompt_tokens = prompt_tokens
         lane.backlog_tokens += work_tokens
@@ -158,8 +161,10 @@ class Ticket:
         lane.held_tokens += prompt_tokens
 
     def on_first_token(self) -> None:
-        self.lane.backlog_tokens -= self._work_tokens
-        self._work_tokens = 0
+        if self._is_waiting:
+            self._is_waiting = False
+            self.lane.backlog_tokens -= self._work_tokens
+            self.lane.running_tokens += self._prompt_tokens
 
     def close(self) -> None:
         if self._is_open:
@@ -167,6 +172,7 @@ class Ticket:
             self.on_first_token()
             self.lane.open_requests -= 1
             self.lane.held_tokens -= self._prompt_tokens
+            self.lane.running_tokens -= self._prompt_tokens
 
 
 class Chooser:
@@ -198,6 +204,7 @@ class Chooser:
         if lane.intake_tokens > lane.l1.capacity_tokens:
             for each in lanes:
                 each.intake_tokens //= 2
+        lane.intake_tokens += int(RENEWED_SHARE * blocks.tokens)
         if lane.has_pool and not lane.only_decodes:
             self._pool.add(blocks, known_to_pool)
         if session:
@@ -236,7 +243,7 @@ _Offer = tuple[Lane, int, int]
 def _estimate_work(lane: Lane, blocks: Blocks, known_blocks: int, pool_tokens: int) -> int:
     """Returns what the lane would have to do before the first token."""
     unit = lane.hit_unit_tokens
-    room_tokens = max(0, lane.l1.capacity_tokens - lane.held_tokens)  # open requests push all else out
+    room_tokens = max(0, lane.l1.capacity_tokens - lane.running_tokens)  # these push all else out
     l1_hit = min(blocks.ends[known_blocks - 1], room_tokens) // unit * unit if known_blocks else 0
     if lane.only_decodes:
         return int(LOAD_COST * (blocks.tokens - l1_hit))
