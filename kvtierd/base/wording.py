@@ -10,7 +10,7 @@ UNIT_PREFIX: Final = "kvtier-"
 EMULATED_NOTICE: Final = "EMULATED: not measured on an NPU. The figures show behaviour, not speed."
 # A unit's id as a word of a sentence. In a path or option, or as a service or container, it names another thing.
 _UNIT_ID: Final = re.compile(
-    r"(?<![\w/.=@-])(?<!container )kvtier-(?=(?:endpoint|meta|pool|engine|gateway)-[\w-]++(?![./*]\w|[/*]))"
+    r"(?<![\w/.=@-])(?<!container )kvtier-(?=(?:endpoint|meta|pool|engine|gateway|door)-[\w-]++(?![./*]\w|[/*]))"
 )
 _ENGINE_NOTE: Final = re.compile(r"engine ([\w.-]+): (.+)", re.DOTALL)
 _STATES: Final = {"planned": "has not started", "backoff": "waits for its next try", "failed": "has failed"}

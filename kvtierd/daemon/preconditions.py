@@ -107,6 +107,8 @@ class StartPreconditions:
             return "waits until the settings are planned"
         if spec.kind == "gateway":
             return self._gateway.why_not_start()
+        if spec.kind == "door":
+            return self._gateway.door.write_problem or None
         if spec.kind == "meta" and not self._mastership.may_run_meta:
             return "waits until this node is the master"  # a newly planned unit is not suspended yet
         if spec.kind == "meta":

@@ -27,7 +27,7 @@ from kvtierd.units.views import UnitView
 MAX_LAST_LINES = 5
 TIER_LOCATIONS = {"L1": "engine (HBM)", "L2": "engine (host DRAM)", "L3": "pool (DRAM)", "L4": "pool (SSD)"}
 _POOL_STATES = {"joinable": "ready", "down": "down"}
-_KIND_ORDER = {"endpoint": 0, "meta": 1, "pool": 2, "engine": 3, "gateway": 4}
+_KIND_ORDER = {"endpoint": 0, "meta": 1, "pool": 2, "engine": 3, "door": 4, "gateway": 5}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -203,6 +203,7 @@ class Wiring:
             self.starts.old_worker,
             self.hit_proofs.should_clients_wait,
             self._list_missing_engines,
+            self._is_port_closed,
         )
         self.traffic = traffic = TrafficMonitor(node, gateway, engines.scraper)
         self.verdicts = ClientVerdicts(node, self.attempts.record, traffic)
@@ -233,7 +234,9 @@ class Wiring:
         self.settings_watch = SettingsWatch(node)
         self.replanner = Replanner(node, applier, self.join_cluster)
         self.fit = PoolFit(node, applier)
-        self.port_filter = PortFilter(node, applier, self.starts.recorded_filtered_ports)
+        self.port_filter = PortFilter(
+            node, self.starts.recorded_filtered_ports, gateway.local.list_direct_callers
+        )
         self.preconditions = StartPreconditions(
             node,
             pool,
@@ -312,7 +315,7 @@ class Wiring:
             node, status.read, lambda: observer.snapshot, self._action_counts, self._poll_cluster_overview
         )
         self.handlers = handlers_of(*self._make_verbs(cluster, policy), self.cluster_status)
-        self.handlers |= handlers_of(EngineVerbs(node, observer.build_snapshot))
+        self.handlers |= handlers_of(EngineVerbs(node, observer.build_snapshot, engines.scraper))
         # Last, since its Switchover takes the place of the one that only the master answers.
         self.forwarding = ForwardingVerbs(node, dict(self.handlers))
         self.handlers |= handlers_of(self.forwarding)
@@ -547,6 +550,9 @@ class Wiring:
     def _list_running_engines(self) -> Sequence[NodeSummary.RunningEngine]:
         return self.cluster_status.running_engines()
 
+    def _is_port_closed(self, port: int) -> bool:
+        return self.port_filter.is_closed(port)
+
     def _list_missing_engines(self) -> tuple[EngineEntry, ...]:
         return self.differences.missing_entries()
 
@@ -594,7 +600,6 @@ class Wiring:
         cards = self.replanner.why_wait() if spec.kind in {"pool", "engine"} else None
         why = cards or self.multi_host.why_not_start(spec.id)
         why = why or self.preconditions.check_start(spec, views)
-        why = why or self.port_filter.why_not_start(self.starts.predict_filtered_ports(spec.id))
         return why or self.ssd.request_check_before_start(spec)
 
     def _why_occupied(self, spec: UnitSpec) -> str | None:
@@ -623,7 +628,6 @@ class Wiring:
         """
         with survive_errors("update the packet filter"):
             await self.port_filter.update()
-        # The precondition has judged a prediction, and the revision or the plan may have turned out otherwise.
         if why := self.port_filter.why_not_start(self.starts.chosen_filtered_ports(spec.id)):
             raise UnitError(
                 f"it {why}", hint="kvtierctl status says what that lacks", code=FILTER_FAILED.code

@@ -8,14 +8,13 @@ import dataclasses
 import functools
 import itertools
 import math
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from pathlib import Path
+from typing import Any
 
 from pydantic import TypeAdapter
 
-from kvtierd.base.accounts import file_owner
 from kvtierd.base.clock import monotonic_seconds
-from kvtierd.base.files import is_file_up_to_date, write_even_if_full
 from kvtierd.base.foreign import DeadlineCalls, describe_exception
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.sanitize import sanitize
@@ -26,17 +25,29 @@ from kvtierd.base.tasks import Job
 from kvtierd.cluster.peers.facts import ShutdownNotice
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import KvtierError, StateError
+from kvtierd.gateway import direct_way
 from kvtierd.gateway.client import GatewayError, list_workers, remove_worker
 from kvtierd.gateway.driver import RelayDriver
+from kvtierd.gateway.own_door import OwnDoor, local_url, update_file
+from kvtierd.gateway.peer_doors import PeerDoors
 from kvtierd.gateway.placeholders import Placeholders
 from kvtierd.gateway.ranks import count_in_flight_by_engine, split_by_port
 from kvtierd.gateway.relay.config import RelayFacts, facts_path
+from kvtierd.gateway.relay.doors import DoorAddress
 from kvtierd.gateway.wire import confirmation_to_wire, report_from_wire
-from kvtierd.gateway.workers import Confirmation, WorkerReport, choose_workers, count_engines
+from kvtierd.gateway.workers import (
+    Caller,
+    Confirmation,
+    DoorReport,
+    WorkerReport,
+    choose_workers,
+    count_engines,
+)
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import ModelWorkers
 from kvtierd.plan.gateway import GatewayDriver, GatewayPlan, Worker, WorkerState
-from kvtierd.plan.network.addresses import allowed_engine_hosts
+from kvtierd.plan.network.addresses import allowed_engine_hosts, node_address
+from kvtierd.plan.network.closed_ports import gateway_nodes
 from kvtierd.settings import GatewaySettings
 
 # Below ``membership.CALL_SECONDS``: a peer's call waits while the gateway is asked.
@@ -50,9 +61,17 @@ WORKERS_NOT_SAVED = ProblemKind(
 )
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Stored:
+    """By node, the last reports, and the gateways that call this node's engines."""
+
+    nodes: dict[str, WorkerReport] = dataclasses.field(default_factory=dict)
+    callers: dict[str, Caller] = dataclasses.field(default_factory=dict)
+
+
 @functools.cache
-def _reports_adapter() -> TypeAdapter[dict[str, WorkerReport]]:
-    return TypeAdapter(dict[str, WorkerReport])
+def _stored_adapter() -> TypeAdapter[_Stored]:
+    return TypeAdapter(_Stored)
 
 
 def report_interval_seconds(recipients: int) -> float:
@@ -64,6 +83,7 @@ class LocalGateway:
     """Holds the last report of every node, however old; on a node without a gateway, only its own.
 
     Attributes:
+        door: This node's.
         save_problem: Why the reports could not be saved for the next daemon.
         placeholders: They stand in for models without an engine at a plugin's gateway.
         traffic: The gateway's clients, for the answers to the nodes. The traffic monitor sets it.
@@ -71,12 +91,16 @@ class LocalGateway:
         further_ranks: How many of the gateway's own workers were then the second or a later rank of an engine.
     """
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, is_port_closed: Callable[[int], bool]) -> None:
         self._node = node
+        self.door = OwnDoor(node, is_port_closed)
+        self._peer_doors = PeerDoors()
+        self._doors_in_use: Collection[str] = ()  # by node, as last written for the gateway
+        self._new_gateway_pid: int | None = None  # a launcher that has been seen without a server of 0.7.0
         self._file = StateFile(
             node.state_dir / GATEWAY_WORKERS.name, GATEWAY_WORKERS, node.events.report_damaged_file
         )
-        self._saved: dict[str, WorkerReport] | None = None
+        self._saved: _Stored | None = None
         self.save_problem: Problem | None = None
         self._started_seconds = monotonic_seconds()
         self._excluded: dict[str, str] = {}
@@ -107,9 +131,43 @@ class LocalGateway:
         return plan if plan is not None and plan.unit is not None else None
 
     @functools.cached_property
+    def _stored(self) -> _Stored:
+        """What was saved is restored on first use."""
+
+        def parse(content: dict[str, Any]) -> _Stored:
+            upgraded = direct_way.callers_after_upgrade(gateway_nodes(self._node.settings, self.name))
+            return _stored_adapter().validate_python(
+                {"nodes": content["nodes"], "callers": content.get("callers", upgraded)}
+            )
+
+        return self._file.load(parse, _Stored())
+
+    @property
     def reports(self) -> dict[str, WorkerReport]:
-        """The live mapping of each node's latest report of its engines. Saved reports are restored on first use."""
-        return self._file.load(lambda content: _reports_adapter().validate_python(content["nodes"]), {})
+        """The live mapping of each node's latest report of its engines."""
+        return self._stored.nodes
+
+    @property
+    def callers(self) -> dict[str, Caller]:
+        """The live mapping of what each gateway's node has said of itself."""
+        return self._stored.callers
+
+    def list_direct_callers(self) -> list[str]:
+        return [name for name, caller in self._list_present_callers().items() if caller.is_direct]
+
+    def _list_present_callers(self) -> dict[str, Caller]:
+        """Leaves out the nodes that have left the cluster, or have no gateway any more."""
+        settings = self._node.settings
+        names = set(gateway_nodes(settings, self.name)) & {peer.name for peer in settings.cluster.nodes}
+        return {name: caller for name, caller in self.callers.items() if name in names}
+
+    def door_problems(self) -> Iterator[Problem]:
+        if self._plan is not None:
+            yield from self._peer_doors.problems(self.reports.keys() - self.silent_nodes())
+
+    def close(self) -> None:
+        self.placeholders.close()
+        self._peer_doors.close()
 
     def counted_reports(self) -> dict[str, WorkerReport]:
         """Returns the reports, in which a host that is out for maintenance has only the engines that get requests."""
@@ -177,6 +235,39 @@ class LocalGateway:
         Also removes workers that kvtierd did not list. A peer's unchanged, confirmed report gets the last answer. A node
         without a gateway stores only its own report, and answers "not running".
         """
+        await self.door.load_identity()
+        answer = await self._take_report(sender, report)
+        plan = self._plan
+        if plan is None:
+            return answer
+        self._watch_door(plan, sender, report)
+        way = self._find_way(plan, sender)
+        return dataclasses.replace(answer, certificate=self.door.identity.certificate, way=way)
+
+    def _watch_door(self, plan: GatewayPlan, sender: str, report: WorkerReport) -> None:
+        if report.door is None or sender == self.name or plan.driver != RelayDriver.name:
+            return
+        if report.door.is_running or any(entry.listing != "out" for entry in report.engines):
+            self._peer_doors.try_soon(sender, self._locate_door(sender, report.door), self.door.identity)
+        else:
+            self._peer_doors.forget_failure(sender)
+
+    def _locate_door(self, node: str, door: DoorReport) -> DoorAddress:
+        return DoorAddress(node_address(self._node.settings.cluster, node), door.port, door.certificate)
+
+    def _find_way(self, plan: GatewayPlan, sender: str) -> str:
+        """Returns how the gateway reaches the sender's engines."""
+        if not self.door.identity.certificate:
+            return "undecided"
+        if plan.driver != RelayDriver.name:
+            return "direct"
+        if (pid := self.pid) is not None and pid != self._new_gateway_pid:
+            if direct_way.runs_old_gateway(pid):
+                return "direct"
+            self._new_gateway_pid = pid
+        return "door" if sender == self.name or sender in self._doors_in_use else "undecided"
+
+    async def _take_report(self, sender: str, report: WorkerReport) -> Confirmation:
         plan = self._plan
         if plan is None and sender != self.name:
             return Confirmation(running=False)
@@ -200,7 +291,7 @@ class LocalGateway:
     def _is_confirmed(self, sender: str, report: WorkerReport) -> bool:
         """Returns whether this report has been written already, and the gateway routes accordingly."""
         # A write in progress may hold another report of this sender, and ``_saved`` does not show that yet.
-        if self._writing.locked() or self._saved is None or self._saved.get(sender) != report:
+        if self._writing.locked() or self._saved is None or self._saved.nodes.get(sender) != report:
             return False
         if self._counted_silent != self.silent_nodes():
             return False
@@ -223,15 +314,17 @@ class LocalGateway:
         async with self._writing:
             # Copied under the lock, so that the last write has the newest reports. ``accept_report`` changes them during the
             # waits.
-            reports = dict(self.reports)
+            stored = _Stored(dict(self.reports), self._list_present_callers())
+            # First, so that the gateway finds its identity, and the door knows each engine that is listed.
+            await self.door.write_files(stored.nodes.get(self.name, WorkerReport()), stored.callers)
             if (plan := self._plan) is not None:
-                await self._write_workers(plan, reports)
-            if reports != self._saved:
+                await self._write_workers(plan, stored.nodes)
+            if stored != self._saved:
                 try:
                     await asyncio.to_thread(
-                        self._file.write, {"nodes": _reports_adapter().dump_python(reports, mode="json")}
+                        self._file.write, _stored_adapter().dump_python(stored, mode="json")
                     )
-                    self._saved = reports
+                    self._saved = stored
                     self.save_problem = None
                 except StateError as error:
                     self.save_problem = WORKERS_NOT_SAVED(
@@ -277,7 +370,7 @@ class LocalGateway:
             )
             if has_relay:  # first, so that no engine is listed without its key
                 await self._write_relay_facts(plan, reports, workers)
-            await asyncio.to_thread(_update_file, Path(plan.workers_file), data, 0o644)
+            await asyncio.to_thread(update_file, Path(plan.workers_file), data, 0o644)
             self._write_problem = ""
         except KvtierError as error:
             self._write_problem = error.message_with_reason()
@@ -285,7 +378,7 @@ class LocalGateway:
             self._write_problem = f"its driver cannot write the list of workers: {describe_exception(error)}"
 
     async def _write_relay_facts(
-        self, plan: GatewayPlan, reports: dict[str, WorkerReport], workers: Iterable[Worker]
+        self, plan: GatewayPlan, reports: dict[str, WorkerReport], workers: list[Worker]
     ) -> None:
         """Raises ``KvtierError`` if the file cannot be written for the gateway's user."""
         entries_by_id = {
@@ -296,16 +389,34 @@ class LocalGateway:
             for rank in split_by_port([entry.worker])
         }
         entries = {worker.url: entries_by_id[worker.id] for worker in workers}
+        doors = {
+            name: self._locate_door(name, report.door)
+            for name, report in reports.items()
+            if report.door is not None
+            and (report.is_door_only or name == self.name or self._peer_doors.was_open(name))
+        }
+        other_doors = doors.keys() - {self.name}
+        # A worker's id begins with its node's name.
+        nodes = {worker.url: worker.id.partition("/")[0] for worker in workers}
+        behind_doors = {url: node for url, node in nodes.items() if node in other_doors}
+        local_urls = {worker.url: local_url(worker) for worker in workers if worker.on_loopback}
         facts = RelayFacts(
             models=sorted(self._known_served_names(plan)),
             engine_keys={url: entry.api_key for url, entry in entries.items() if entry.api_key is not None},
             old_lines=self._old_key_lines,
             served_names={url: entry.served_name for url, entry in entries.items() if entry.served_name},
             without_pool=[url for url, entry in entries.items() if entry.lacks_pool],
+            certificate=self.door.identity.certificate,
+            doors=doors,
+            choosers=sorted(doors.keys() & plan.nodes) if len(plan.nodes) > 1 else [],
+            behind_doors=behind_doors,
+            local_urls=local_urls,
+            direct_urls=sorted(nodes.keys() - behind_doors.keys() - local_urls.keys()),
         )
         spec = self._node.plan.unit(plan.unit or "") if self._node.plan is not None else None
         user = spec.user if spec is not None else None
-        await asyncio.to_thread(_update_file, facts_path(plan.workers_file), facts.encode(), 0o600, user)
+        await asyncio.to_thread(update_file, facts_path(plan.workers_file), facts.encode(), 0o600, user)
+        self._doors_in_use = other_doors
 
     def _record_listed(self, names: Iterable[str]) -> None:
         """Records the ids and addresses in the list, and remembers those that have left it for ``UNLISTED_SECONDS``."""
@@ -374,13 +485,6 @@ class LocalGateway:
                 )
                 self._node.events.add("error", "gateway.unlisted-worker", message, unit=plan.unit or "")
         self._unlisted = set(unlisted)
-
-
-def _update_file(path: Path, data: bytes, mode: int, user: str | None = None) -> None:
-    account = file_owner(user)
-    owner = account.owner if account else None
-    if not is_file_up_to_date(path, data, mode=mode, owner=owner):
-        write_even_if_full(path, data, mode=mode, owner=owner)
 
 
 def _served_name(worker: Worker, plan: GatewayPlan) -> str:

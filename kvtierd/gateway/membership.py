@@ -13,17 +13,19 @@ from kvtierd.base.http import fetch_text
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.secrets.files import read_secret
 from kvtierd.base.tasks import spawn, suppress_and_log, survive_errors, wait_for_event
-from kvtierd.base.wording import join_names
+from kvtierd.base.wording import join_names, unit_name
 from kvtierd.cluster.peers.limits import MAX_ENGINES
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.engines.drain import DrainExtension, DrainResult, drain
 from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
 from kvtierd.errors import ClusterError
+from kvtierd.gateway import direct_way
 from kvtierd.gateway.local import LocalGateway, report_interval_seconds
 from kvtierd.gateway.ranks import list_rank_urls
 from kvtierd.gateway.wire import confirmation_from_wire, report_to_wire
 from kvtierd.gateway.workers import (
+    Caller,
     Confirmation,
     EngineCount,
     EngineEntry,
@@ -53,6 +55,9 @@ UNCONFIRMED = ProblemKind(
 NOT_RUNNING = ProblemKind(
     "gateway.not-running", "No gateway runs on the nodes that should have one.", is_cluster_wide=True
 )
+ENGINES_ON_LOOPBACK = ProblemKind(
+    "filter.engines-on-loopback", "Without the packet filter, other hosts cannot reach an engine's own ports."
+)
 NO_ENGINES = ProblemKind("gateway.no-engines", "The engines are ready, but the gateway routes to none.")
 
 
@@ -76,6 +81,7 @@ class GatewayMembership:
         old_worker: Returns its entry if it was started with older settings than the plan's.
         awaits_proof: Returns whether its first clients should wait a moment for the proof of its hits.
         missing: Returns the engines that peers expect here in vain. They are reported, so that gateways count them.
+        is_port_closed: Returns whether the packet filter guards the port.
 
     Attributes:
         local: The gateway's side on this node.
@@ -90,13 +96,14 @@ class GatewayMembership:
         old_worker: Callable[[str], Worker | None] = lambda _: None,
         awaits_proof: Callable[[str], bool] = lambda _: False,
         missing: Callable[[], tuple[EngineEntry, ...]] = tuple,
+        is_port_closed: Callable[[int], bool] = lambda _: False,
     ) -> None:
         self._missing = missing
         self._awaits_proof = awaits_proof
         self._held_back: set[str] = set()  # the units that were left out for that in the last round
         self._old_worker = old_worker
         self._node = node
-        self.local = LocalGateway(node)
+        self.local = LocalGateway(node, is_port_closed)
         self._unfit = unfit
         self._suspect = suspect
         self._entries: dict[str, EngineEntry] = {}
@@ -107,7 +114,7 @@ class GatewayMembership:
         self._withdrawn: list[tuple[str, str]] = []  # instances, once for each step that withdraws them
         self._drained: set[tuple[str, str]] = set()  # those of ``_withdrawn`` whose drain has ended
         self._drain_tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  # by instance
-        self._gateway_pid: int | None = None  # on this node, in the last round
+        self._servers: object = None  # this node's gateway and door in the last round
         self._closed = False
         self._unusable: Problem | None = None  # why no gateway can serve a client
         self._usable_seconds = monotonic_seconds()
@@ -145,10 +152,10 @@ class GatewayMembership:
         for name in self._recipient_names() - self._recipients.keys():
             recipient = self._recipients[name] = _Recipient()
             recipient.task = spawn(f"keep {name} informed of engines", self._keep_reporting(name))
-        # A gateway that has started or ended changes every answer.
-        earlier_gateway_pid = self._gateway_pid
-        self._gateway_pid = self.local.pid
-        if before != self._entries or earlier_gateway_pid != self._gateway_pid:
+        # A gateway that has started or ended changes every answer, and a door every report.
+        earlier_servers = self._servers
+        self._servers = (self.local.pid, self.local.door.describe())
+        if before != self._entries or earlier_servers != self._servers:
             for recipient in self._recipients.values():
                 recipient.wake.set()
 
@@ -227,12 +234,13 @@ class GatewayMembership:
         """
         recipient = self._recipients[name]
         while name in self._recipient_names():
+            await self.local.door.load_identity()
             # Both before the report is built: a change during the call must cause another report, and the
             # answer to this one must not count as confirming it.
             recipient.wake.clear()
             asked_seconds = monotonic_seconds()
-            report = WorkerReport(self._reported_entries(), self.retired_names)
-            answer = await self._send_report(name, report)
+            answer = await self._send_report(name, self._make_report())
+            self._record_caller(name, answer)
             if answer.routed.keys() != recipient.answer.routed.keys():
                 self._node.supervisor.wake()
             recipient.answer = answer
@@ -242,6 +250,17 @@ class GatewayMembership:
             await wait_for_event(recipient.wake, self._seconds_to_next_report(answer))
         await self._send_report(name, WorkerReport())  # nobody would keep its list up to date
         del self._recipients[name]
+
+    def _make_report(self) -> WorkerReport:
+        return WorkerReport(self._reported_entries(), self.retired_names, self.local.door.describe())
+
+    def _record_caller(self, name: str, answer: Confirmation) -> None:
+        """A change goes at once to the door, by this node's own report, and to that node."""
+        before = self.local.callers.get(name, Caller())
+        caller = self.local.callers[name] = direct_way.next_caller(before, answer)
+        if caller != before:
+            for each in {name, self.local.name} & self._recipients.keys():
+                self._recipients[each].wake.set()
 
     def _seconds_to_next_report(self, answer: Confirmation) -> float:
         """Returns the pause, which is shorter during an unconfirmed change or a problem."""
@@ -278,6 +297,7 @@ class GatewayMembership:
                 return Confirmation(
                     problem="it is no peer of this kvtierd; restart kvtierd after changing [cluster]"
                 )
+            report = direct_way.report_for(report, self.local.callers.get(name, Caller()))
             return await link.report_workers(report_to_wire(report), confirmation_from_wire, CALL_SECONDS)
         except ClusterError as error:
             return Confirmation(problem=error.why or error.message)
@@ -288,7 +308,7 @@ class GatewayMembership:
         That report lists engines again that were being drained, since their drain ends with this daemon.
         """
         self._withdrawn = []
-        self.local.placeholders.close()
+        self.local.close()
         self.run_round()
         # Only after that round, which builds the last report and does nothing once this is set.
         self._closed = True
@@ -299,7 +319,8 @@ class GatewayMembership:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-        report = WorkerReport(self._reported_entries(), self.retired_names)
+        await self.local.door.load_identity()
+        report = self._make_report()
         with suppress_and_log("send the last report to the gateways", TimeoutError):
             async with asyncio.timeout(RETRY_SECONDS):
                 await asyncio.gather(*(self._send_report(name, report) for name in self._recipients))
@@ -552,6 +573,18 @@ class GatewayMembership:
         return [worker for worker in status.workers if (worker.node, worker.unit) == (self.local.name, unit)]
 
     def notes(self) -> list[str]:
+        return [*self._note_stopped_gateway(), *self._note_direct_way()]
+
+    def _note_direct_way(self) -> list[str]:
+        names = sorted(set(self.local.list_direct_callers()) - {self.local.name})
+        if not names or self.local.door.describe() is None:
+            return []
+        return [
+            f"the gateway on {join_names(names)} does not come through the door, so prompts and engines' keys cross the"
+            " network in plain; after an upgrade, kvtierctl restart gateway there ends that"
+        ]
+
+    def _note_stopped_gateway(self) -> list[str]:
         """Returns a note if an operator has stopped this node's gateway, and no other runs."""
         plan = self._plan
         own_gateway = self._node.view(plan.unit or "") if plan is not None else None
@@ -575,6 +608,13 @@ class GatewayMembership:
                 )
         if self._unusable is not None and now - self._usable_seconds >= UNUSABLE_SECONDS:
             yield self._unusable
+        yield from self.local.door_problems()
+        if names := sorted(map(unit_name, self.local.door.unguarded_units)):
+            yield ENGINES_ON_LOOPBACK(
+                f"without the packet filter, the door opens no plain port of {join_names(names)}",
+                cause="handovers of SGLang, allow_from and gateways of 0.7.0 or of plugins need those",
+                hint="the filter needs root and the package nftables",
+            )
         if self.local.save_problem is not None:
             yield self.local.save_problem
 

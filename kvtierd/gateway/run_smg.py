@@ -1,6 +1,6 @@
-"""Launches the gateway, and replaces it without closing its ports. Usage: ``run_smg.py CONFIG``.
+"""Launches the gateway or the door, and replaces it without closing its ports. Usage: ``run_smg.py CONFIG``.
 
-The main process owns the listening sockets, and runs ``kvtierd.gateway.relay`` in a child. On a request from
+The main process owns the listening sockets, and runs ``kvtierd.gateway.relay`` or ``.door`` in a child. On a request from
 ``kvtierd.units.in_place`` it starts a second child and, once that accepts connections, lets the first finish its requests.
 
 After an upgrade the running main process starts this file as its child, so the file's name, the child's arguments and
@@ -10,6 +10,7 @@ the use of its channel must stay.
 from __future__ import annotations
 
 import contextlib
+import functools
 import gc
 import json
 import os
@@ -20,6 +21,7 @@ import socket
 import struct
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -42,11 +44,14 @@ def _log_error(text: object) -> None:
 
 
 def _read_addresses(config_path: str) -> list[tuple[str, int]]:
-    """Returns the (host, port) for clients and that for metrics.
+    """Returns the (host, port) for callers, and that for metrics or the door's probe.
 
     The listeners and a child's descriptors keep this order.
     """
-    options = read_config(config_path)["options"]
+    config = read_config(config_path)
+    if door := config.get("door"):
+        return [(door["host"], door["port"]), ("127.0.0.1", door["probe_port"])]
+    options = config["options"]
     return [(options["host"], options["port"]), (options["prometheus_host"], options["prometheus_port"])]
 
 
@@ -58,7 +63,9 @@ def _listen(host: str, port: int) -> socket.socket:
             (host, port), family=family, backlog=4096, dualstack_ipv6=host == "::"
         )
     except OSError as error:
-        raise StartError(f"cannot listen: {error.strerror}; check [gateway] host and port", 1) from None
+        raise StartError(
+            f"cannot listen: {error.strerror}; check [gateway] host, port and door_port", 1
+        ) from None
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     listener.setblocking(False)
     return listener
@@ -121,7 +128,7 @@ class Launcher:
                 if self._channel in readable:
                     reason = self._channel.recv(MAX_MESSAGE_BYTES).decode(errors="replace")
                     status = self._child.wait()
-                    _log_error(reason or f"the relay ended with status {status}")
+                    _log_error(reason or f"the server ended with status {status}")
                     sys.exit(1)
                 if readable:
                     with contextlib.suppress(OSError, ValueError), self._control.accept()[0] as peer:
@@ -193,14 +200,22 @@ class Launcher:
 # --- a child ---
 
 
-def _run_relay(config_path: str, channel: socket.socket, fds: list[int]) -> None:
-    """Runs the relay on the listening sockets ``fds``, and exits. Raises ``StartError``."""
+def _run_server(config_path: str, channel: socket.socket, fds: list[int]) -> None:
+    """Runs the relay or the door on the listening sockets ``fds``, and exits. Raises ``StartError``."""
     import uvloop  # not for the main process, which stays small
 
-    from kvtierd.gateway.relay.server import Relay
+    make_server: Callable[[], Any]
+    if door := read_config(config_path).get("door"):
+        from kvtierd.gateway.door.server import Door
+
+        make_server = functools.partial(Door, door)
+    else:
+        from kvtierd.gateway.relay.server import Relay
+
+        make_server = functools.partial(Relay, config_path)
 
     async def run() -> None:
-        await Relay(config_path).run(channel, *(socket.socket(fileno=fd) for fd in fds))
+        await make_server().run(channel, *(socket.socket(fileno=fd) for fd in fds))
 
     # With many streams, the collector would walk their objects and all modules several times a second.
     gc.freeze()
@@ -219,7 +234,7 @@ def main() -> None:
     channel = socket.socket(fileno=fds[0]) if fds else None
     try:
         if channel is not None:
-            _run_relay(config_path, channel, fds[1:])
+            _run_server(config_path, channel, fds[1:])
             return
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)  # a request takes up to three descriptors
         with contextlib.suppress(ValueError, OSError):

@@ -9,9 +9,11 @@ from kvtierd.base.secrets.files import MAX_BYTES, is_secret
 from kvtierd.cluster.peers.limits import accept, malformed_error
 from kvtierd.cluster.peers.wire import check_histograms, decode, decode_accepted, encode
 from kvtierd.cluster.v1 import peers_pb2 as pb
+from kvtierd.gateway.identity import is_certificate
 from kvtierd.gateway.workers import Confirmation, EngineEntry, WorkerReport, is_well_formed
 from kvtierd.plan.gateway import Worker
 from kvtierd.plan.model import Handover
+from kvtierd.plan.network.addresses import MAX_PORT
 
 
 def report_to_wire(report: WorkerReport) -> pb.ReportWorkersRequest:
@@ -32,6 +34,9 @@ def report_from_wire(request: pb.ReportWorkersRequest) -> WorkerReport:
     if len(set(ids)) != len(ids):
         raise malformed_error("two workers with one id")
     engines = tuple(_entry_from_wire(wire, request.sender) for wire in request.engines)
+    door = request.door
+    if request.HasField("door") and not (0 < door.port <= MAX_PORT and is_certificate(door.certificate)):
+        raise malformed_error("the port or the certificate of its door")
     return decode_accepted(WorkerReport, request, engines=engines)
 
 
@@ -60,4 +65,6 @@ def confirmation_from_wire(reply: pb.ReportWorkersReply) -> Confirmation:
     """Raises ``cluster.malformed``."""
     confirmation = decode(Confirmation, reply)
     check_histograms(reply.traffic)
+    if reply.certificate and not is_certificate(reply.certificate):
+        raise malformed_error("its gateway's certificate")
     return confirmation

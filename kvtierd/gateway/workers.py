@@ -56,11 +56,34 @@ class EngineEntry:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class DoorReport:
+    """A node's door. Its address is the node's."""
+
+    port: int
+    certificate: str
+    is_running: bool = False
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class WorkerReport:
-    """A node's engines, and the names that were given up there."""
+    """A node's engines, and the names that were given up there.
+
+    Attributes:
+        is_door_only: The receiver's gateway gets to the engines in no other way, and is not told their keys.
+    """
 
     engines: tuple[EngineEntry, ...] = ()
     retired_names: tuple[str, ...] = ()
+    door: DoorReport | None = None
+    is_door_only: bool = False
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Caller:
+    """A gateway, as an engine's node knows it. ``is_direct``: it does not come through the door."""
+
+    certificate: str = ""
+    is_direct: bool = False
 
 
 class EngineCount(NamedTuple):
@@ -98,6 +121,8 @@ class Confirmation:
         problem: Why it is unknown what the gateway routes to.
         counts: The engines of all nodes.
         traffic: The gateway's clients.
+        certificate: The one that the gateway shows at doors.
+        way: How it reaches the reported engines: "door", "direct" or "undecided".
     """
 
     routed: Mapping[str, int] = dataclasses.field(default_factory=dict)
@@ -106,6 +131,8 @@ class Confirmation:
     problem: str = ""
     counts: tuple[EngineCount, ...] = ()
     traffic: Traffic | None = None
+    certificate: str = ""
+    way: str = "undecided"
 
     def routes_to(self, served_name: str, role: str) -> bool:
         """Returns whether the gateway routes to an engine of any node with this served name and role."""
@@ -237,7 +264,9 @@ def choose_workers(
     for node, entry in ((node, entry) for node, report in reports.items() for entry in report.engines):
         if (worker := entry.worker) is None or entry.listing == "out":
             continue
-        why = None if node == here else _why_not_list_peer_worker(worker, node, here, peer_hosts)
+        why = (
+            None if node == here else _why_not_list_peer_worker(worker, node, here, peer_hosts, reports[node])
+        )
         is_prefill_or_decode = worker.role != "both"
         if why is not None:
             excluded[worker.id] = why
@@ -301,7 +330,7 @@ def _exclusions_for_other_weights(
 
 
 def _why_not_list_peer_worker(
-    worker: Worker, node: str, here: str, peer_hosts: Mapping[str, Collection[str]]
+    worker: Worker, node: str, here: str, peer_hosts: Mapping[str, Collection[str]], report: WorkerReport
 ) -> str | None:
     """Returns a reason if the peer may run no engines, or its worker's address is loopback or unknown; else ``None``."""
     host, _ = _host_and_port(worker)
@@ -309,7 +338,8 @@ def _why_not_list_peer_worker(
         return f"{node} runs no engines, by the settings of {here}"
     if worker.local_only:
         return f"it listens on loopback, which the gateway on {here} cannot reach"
-    if host not in peer_hosts[node]:
+    # Through a door, the gateway connects only to the peer's own address.
+    if not report.is_door_only and host not in peer_hosts[node]:
         return (
             f"{here} does not know {host} as an address of {node}; add it there to [gateway] engine_addresses"
         )

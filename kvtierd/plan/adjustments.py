@@ -2,7 +2,7 @@
 
 They are an input of the plan, like settings and inventory, so that there is one plan and one reconcile loop. They are
 stored in the state directory and survive a restart; ``kvtierctl policy reset`` reverts them. What the daemon
-has found out about SSDs and the packet filter is kept the same way.
+has found out about SSDs is kept the same way.
 """
 
 from __future__ import annotations
@@ -45,7 +45,6 @@ class Adjustments(Record):
         ssd_off: Why each of these disks is not used until the next ``apply``.
         ssd_failures: How often each was turned off.
         ssd_in_cluster: Only other nodes have SSDs.
-        lacks_filter: The packet filter cannot be installed, so engines without ``host`` stay on loopback.
     """
 
     evict_high: Annotated[int, Field(ge=1, le=99)] | None = None
@@ -55,7 +54,6 @@ class Adjustments(Record):
     ssd_off: dict[str, str] = Field(default_factory=dict)
     ssd_failures: dict[str, int] = Field(default_factory=dict)
     ssd_in_cluster: bool = False
-    lacks_filter: bool = False
 
     def without_ssds(self, reasons: Mapping[str, str]) -> Adjustments:
         """Returns a copy in which these disks are off and have one more failure counted.

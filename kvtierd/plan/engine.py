@@ -232,6 +232,8 @@ class EngineLaunch(Record):
         bootstrap_port: Role prefill: the port that a gateway passes on to decode engines. List it in ``extra_ports`` too.
         handover: How a gateway gets KV from prefill to decode: ``transfer-params`` if the engines pass
             ``kv_transfer_params`` as vLLM does, ``bootstrap`` as SGLang does, or empty if it cannot.
+        handover_ports: Where engines of the other role connect to it, besides ``bootstrap_port``. Behind a gateway, the
+            packet filter closes them to all but the cluster's units.
         serves_http: ``False`` for a part without an HTTP interface, such as the headless follower of a multi-host engine.
         clients: The MemCache ranks that it opens (``init_bm=False`` has none). ``None``: one a device, and at least one.
         follows_conf: All its MemCache clients are full ones and read ``local_conf_path`` themselves, so it follows new
@@ -271,6 +273,7 @@ class EngineLaunch(Record):
     rank_ports: dict[int, int] = Field(default_factory=dict)
     rank_of: str = ""
     unprinted_secrets: tuple[str, ...] = ()
+    handover_ports: tuple[int, ...] = ()
 
 
 class EmbeddingApi(Record):

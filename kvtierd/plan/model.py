@@ -21,7 +21,7 @@ from kvtierd.plan.record import Record
 from kvtierd.plan.shares import EngineShare
 
 Series = Literal["300I-A2", "800I-A2", "A3", "A5", "emulated"]
-UnitKind = Literal["endpoint", "meta", "pool", "engine", "gateway"]
+UnitKind = Literal["endpoint", "meta", "pool", "engine", "gateway", "door"]
 FailedLoad = Literal["recomputes", "fails-request", "ends-engine", "ignores", "unknown"]
 """What an engine does when blocks that its lookup has found cannot be loaded. Only one that recomputes them survives that.
 
@@ -635,6 +635,7 @@ class Worker(Record):
         served_name: The model's name in clients' requests; "" if that is not known.
         rank_ports: If each data-parallel rank has a server of its own: their ports, the first of which is that of ``url``.
             A gateway's driver then gets one worker for each.
+        on_loopback: It listens only there. Its node's door opens ``url`` for a gateway that cannot use doors.
     """
 
     id: str
@@ -646,6 +647,7 @@ class Worker(Record):
     served_name: str = ""
     handover: Handover = ""
     rank_ports: tuple[int, ...] = ()
+    on_loopback: bool = Field(default=False, exclude_if=lambda value: not value)
 
 
 class GatewayPlan(Record):
@@ -658,6 +660,7 @@ class GatewayPlan(Record):
         disaggregated: It takes only prefill and decode workers; otherwise only those of role both.
         workers: This node's engines that may be listed, by unit id.
         excluded: Why each of its other engines may not, by unit id.
+        handover_ports: Those of this node's prefill and decode engines, by unit id.
         url: The clients' API as seen from this host.
     """
 
@@ -668,6 +671,9 @@ class GatewayPlan(Record):
     disaggregated: bool = False
     workers: dict[str, Worker] = Field(default_factory=dict)
     excluded: dict[str, str] = Field(default_factory=dict)
+    handover_ports: dict[str, tuple[int, ...]] = Field(
+        default_factory=dict, exclude_if=lambda value: not value
+    )
     unit: str | None = None
     url: str = ""
     metrics_url: str = ""

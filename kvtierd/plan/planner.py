@@ -46,7 +46,7 @@ from kvtierd.plan.model import (
     UnitSpec,
 )
 from kvtierd.plan.network.addresses import claim_link_ports, plan_addresses
-from kvtierd.plan.network.closed_ports import engines_for_peers, note_needless_networks, wildcard_for
+from kvtierd.plan.network.closed_ports import note_needless_networks
 from kvtierd.plan.network.direct import (
     alias_name,
     check_direct,
@@ -68,7 +68,6 @@ from kvtierd.plan.pool.memory import (
     with_rank_limit,
 )
 from kvtierd.plan.pool.resize import fit_to_running
-from kvtierd.plan.remarks import Remarks
 from kvtierd.plan.runner.toolchain import Toolchain
 from kvtierd.plan.units import (
     engine_id,
@@ -414,7 +413,7 @@ def _engine_ports(node: NodeContext) -> set[int]:
 def _configured_gateway_ports(node: NodeContext) -> set[int]:
     """Returns the ports in [gateway], also if the gateway runs on another node; empty without that section."""
     gateway = node.settings.gateway
-    return set(filter(None, (gateway.port, gateway.metrics_port))) if gateway else set()
+    return set(filter(None, (gateway.port, gateway.metrics_port, gateway.door_port))) if gateway else set()
 
 
 def _plan_engines(
@@ -427,12 +426,10 @@ def _plan_engines(
     """
     engines = []
     left_out = {}
-    for_peers = {engine.name for engine in engines_for_peers(node.settings, node.name)}
     for engine in node.engines:
         if engine.name in skipped:
             continue
-        leaves_loopback = engine.name in for_peers and not node.adjustments.lacks_filter
-        planned = _ask_driver(node, engine, memcache, leaves_loopback=leaves_loopback)
+        planned = _ask_driver(node, engine, memcache)
         if planned is None:
             # find_driver, build_engine_context and plan_engine note the reason just before they return None.
             left_out[engine.name] = node.remarks.notes[-1].message
@@ -455,7 +452,7 @@ def _plan_engines(
 
 
 def _ask_driver(
-    node: NodeContext, engine: EngineSettings, memcache: MemcacheConf | None, *, leaves_loopback: bool
+    node: NodeContext, engine: EngineSettings, memcache: MemcacheConf | None
 ) -> PlannedEngine | None:
     """Returns the engine as its driver launches it, or ``None`` with a note."""
     driver = find_driver(engine, node.drivers, node.remarks)
@@ -466,17 +463,6 @@ def _ask_driver(
     )
     if context is None:
         return None
-    if leaves_loopback:
-        opened = {"host": wildcard_for(node.settings, node.name)}
-        remarks = Remarks()
-        planned = plan_engine(
-            driver, engine.model_copy(update=opened), context.model_copy(update=opened), remarks
-        )
-        # A further part takes no requests, but may answer health checks on a port that the plan does not list.
-        if planned is None or planned.launch.serves_http:
-            node.remarks.notes += remarks.notes
-            node.remarks.refusals += remarks.refusals
-            return planned
     return plan_engine(driver, engine, context, node.remarks)
 
 

@@ -10,6 +10,7 @@ from kvtierd.errors import UsageError
 from kvtierd.quantities import GIB
 
 ENDPOINT_ID = "kvtier-endpoint-main"
+DOOR_ID = "kvtier-door-main"
 META_ID = "kvtier-meta-main"
 LEASE_FILE = "lease"  # in the runtime directory: until when the MetaService may run
 

@@ -243,7 +243,7 @@ class PoolDrains:
         Only a unit with connected providers, or a follower's endpoint with clients, needs a drain, and only while the
         endpoint answers.
         """
-        if spec.kind in {"meta", "gateway"} or self._endpoint() is None:
+        if spec.kind in {"meta", "gateway", "door"} or self._endpoint() is None:
             return None
         status = await self._fetch_endpoint_status()
         if status is None:

@@ -12,7 +12,7 @@ from pydantic import Field
 from kvtierd.base.frozen import computed_once
 from kvtierd.plan.engines.identity import path_on_host, short_hash
 from kvtierd.plan.model import FileSpec, KeyPlan, NodePlan, UnitSpec, Worker
-from kvtierd.plan.network.closed_ports import ClosedPort, list_closed_ports, units_behind_filter
+from kvtierd.plan.network.closed_ports import ClosedPort
 from kvtierd.plan.record import Record
 from kvtierd.settings import EngineSettings, Settings
 from kvtierd.settings.hidden import mask_options, mask_section
@@ -69,7 +69,7 @@ class Revision(Record):
         weights: What is read to identify its weights.
         option_file, option_copy: The path of its ``config`` file, and where a later start gets the file's old text.
         worker: Its entry in the gateway's list.
-        filtered_ports: Those that kvtierd has taken off loopback. It may start only while the packet filter has them.
+        filtered_ports: Those that 0.7.0 has taken off loopback. It may start only while the packet filter has them.
     """
 
     spec: UnitSpec
@@ -292,16 +292,7 @@ def planned_revision(spec: UnitSpec, plan: NodePlan, settings: Settings) -> Revi
         option_file=option_file,
         option_copy=str(option_copy) if option_file else "",
         worker=plan.gateway.workers.get(spec.id) if plan.gateway else None,
-        filtered_ports=_filtered_ports(spec.id, plan, settings),
     )
-
-
-def _filtered_ports(unit: str, plan: NodePlan, settings: Settings) -> tuple[ClosedPort, ...]:
-    """Returns the unit's ports behind the filter, without their exceptions, which an operator may since have removed."""
-    if unit not in units_behind_filter(settings, plan):
-        return ()
-    ports = [port for port in list_closed_ports(settings, plan) if port.unit == unit]
-    return tuple(ClosedPort(unit=unit, address=port.address, port=port.port) for port in ports)
 
 
 def pool_id(plan: NodePlan) -> str:

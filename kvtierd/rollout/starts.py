@@ -58,11 +58,6 @@ class RevisionSelector:
         fallback = self._predict_fallback(spec.id)
         return self._old_spec(spec, fallback) if fallback else spec
 
-    def predict_filtered_ports(self, unit: str) -> tuple[ClosedPort, ...]:
-        """Returns the ports that the packet filter must have for the start that ``predict_spec`` expects."""
-        revision = self._predict_fallback(unit) or self._attempts.planned_revision(unit)
-        return revision.filtered_ports if revision else ()
-
     def chosen_filtered_ports(self, unit: str) -> tuple[ClosedPort, ...]:
         """Returns the ports that the packet filter must have for the start that ``choose_spec`` has recorded."""
         starting = self._attempts.record.get_or_empty(unit).starting

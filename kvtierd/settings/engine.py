@@ -54,8 +54,8 @@ class EngineSettings(RunnerSettings):
     )
     host: str = Field(
         "127.0.0.1",
-        description="address that the engine's HTTP server listens on; if this is not set and other nodes have gateways,"
-        " the peers also reach it at the node's address",
+        description="address that the engine's HTTP server listens on; other nodes' gateways reach the engine through the"
+        " door, unless you write a loopback address",
         examples=["127.0.0.1", "10.0.0.1"],
     )
     allow_from: tuple[Network, ...] = Field(

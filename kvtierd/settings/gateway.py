@@ -9,6 +9,8 @@ from pydantic import Field, model_validator
 
 from kvtierd.settings.section import AbsolutePath, Duration, Port, Section, Size, UnitName
 
+DEFAULT_DOOR_PORT = 5502
+
 
 class GatewaySettings(Section):
     """[gateway]: one address for clients in front of all engines. Without the table there is no gateway."""
@@ -26,6 +28,11 @@ class GatewaySettings(Section):
         None,
         description="port of the gateway's own metrics, loopback only; default 29000 or the next free one",
         examples=[29000],
+    )
+    door_port: Port | None = Field(
+        None,
+        description="port at which other nodes' gateways reach this node's engines; default 5502 or the next free one",
+        examples=[DEFAULT_DOOR_PORT],
     )
     policy: Literal["cache_aware", "round_robin", "least_load"] = Field(
         "cache_aware", description="how an engine is chosen; cache_aware: by its cache and its waiting work"
@@ -48,7 +55,7 @@ class GatewaySettings(Section):
     )
     engine_addresses: dict[UnitName, tuple[str, ...]] = Field(
         default_factory=dict,
-        description="by node, where its engines may listen besides its address and the hosts of its [[engine]] here",
+        description="by node, further addresses of its engines; needed only for a node of 0.7.0 or a plugin's gateway",
         examples=[{"host-b": ["192.168.5.2"]}],
     )
     api_key_file: AbsolutePath | None = Field(

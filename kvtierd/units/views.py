@@ -104,7 +104,7 @@ def placeholder_spec(unit_id: str) -> UnitSpec:
     is_usual_id = (
         len(parts) == 3
         and parts[0] == "kvtier"
-        and parts[1] in {"endpoint", "meta", "pool", "engine", "gateway"}
+        and parts[1] in {"endpoint", "meta", "pool", "engine", "gateway", "door"}
     )
     if not is_usual_id:
         return UnitSpec(id=unit_id, kind="engine", name=unit_id, argv=())

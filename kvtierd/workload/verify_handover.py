@@ -6,17 +6,15 @@ import asyncio
 import dataclasses
 import json
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
-from kvtierd.base.http import fetch_text
 from kvtierd.base.secrets.files import read_secret
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.engines.verify.asking import COUNTER_LAG_SECONDS, SCRAPE_SECONDS
+from kvtierd.engines.verify.asking import COUNTER_LAG_SECONDS
 from kvtierd.engines.verify.prompts import random_prompt
 from kvtierd.engines.verify.steps import USUAL_LENGTH, ProofOptions
 from kvtierd.errors import WorkloadError
 from kvtierd.gateway import client
-from kvtierd.plan.engine import EngineDriver, EngineObservation
 from kvtierd.plan.gateway import GatewayPlan
 from kvtierd.plan.model import HttpCall
 
@@ -45,7 +43,7 @@ class HandoverProof:
 async def prove_handover(
     gateway: GatewayPlan,
     workers: Sequence[pb.GatewayWorker],
-    driver: EngineDriver,
+    count_prompts: Callable[[pb.GatewayWorker], pb.PromptCountsReply],
     options: ProofOptions,
     key_file: str | None,
     read_key: Callable[[str], str] = read_secret,
@@ -71,8 +69,7 @@ async def prove_handover(
     decoders = [worker for worker in decoders if worker.model == model]
     # With a bootstrap room, a decode engine never computes a prompt: it fails without the hand-over.
     counted = [worker for worker in decoders if worker.handover != "bootstrap"]
-    counted_urls = [url for worker in counted for url in worker.rank_urls or [worker.url]]
-    computed_before, received_before = await _scrape_prompt_counters(counted_urls, driver)
+    computed_before, received_before = _sum_counts(map(count_prompts, counted))
     length = options.length or USUAL_LENGTH
     body = {
         "model": model,
@@ -95,11 +92,11 @@ async def prove_handover(
         if error.stable_code == "gateway.no-key":  # its own advice is for the admin key, which kvtierd writes
             error.hint = "put a client's key into a file of mode 0600, and name that with --api-key-file"
         raise
-    if not counted_urls:
+    if not counted:
         return HandoverProof(model, prompt_tokens, None)
     deadline = time.monotonic() + COUNTER_LAG_SECONDS
     while True:  # the counters may lag behind the answer
-        computed_now, received_now = await _scrape_prompt_counters(counted_urls, driver)
+        computed_now, received_now = _sum_counts(map(count_prompts, counted))
         computed_tokens = computed_now - computed_before
         received_tokens = received_now - received_before
         if computed_tokens + received_tokens >= MAX_COMPUTED_SHARE * prompt_tokens:
@@ -113,27 +110,7 @@ def _parse_prompt_token_count(body: bytes) -> int:
     return int(json.loads(body)["usage"]["prompt_tokens"])
 
 
-async def _scrape_prompt_counters(urls: Sequence[str], driver: EngineDriver) -> tuple[int, int]:
-    """Scrapes the engines, and returns their total prompt tokens computed and their total received.
-
-    ``urls`` are without /metrics. Raises ``WorkloadError`` if the driver cannot read the metrics.
-    """
-    pairs = []
-    for url in urls:
-        text = await fetch_text(f"{url}/metrics", timeout_seconds=SCRAPE_SECONDS)
-        try:
-            pairs.append(_computed_and_received(driver.observe(text)))
-        except ValueError as error:
-            raise WorkloadError(
-                f"the metrics of {url} cannot be read", why=str(error), code="verify.answer"
-            ) from None
-    return sum(computed for computed, _ in pairs), sum(received for _, received in pairs)
-
-
-def _computed_and_received(observation: EngineObservation) -> tuple[int, int]:
-    """Returns the prompt tokens computed and received, by the prefill counters, else as L3 misses and hits."""
-    if observation.prefill_computed_tokens is not None:
-        return observation.prefill_computed_tokens, observation.prefill_l3_tokens or 0
-    return (observation.l3_query_tokens or 0) - (
-        observation.l3_hit_tokens or 0
-    ), observation.l3_hit_tokens or 0
+def _sum_counts(replies: Iterable[pb.PromptCountsReply]) -> tuple[int, int]:
+    """Returns the prompt tokens that the engines have computed, and those that they have received."""
+    counts = list(replies)
+    return sum(each.computed_tokens for each in counts), sum(each.received_tokens for each in counts)

@@ -20,6 +20,7 @@ from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
     SocketOption,
+    advised,
     connect,
     is_wait_bare,
     load_selected_settings,
@@ -33,6 +34,7 @@ from kvtierd.cli.interruption import clear_interrupt_notice, set_interrupt_notic
 from kvtierd.errors import UsageError, WorkloadError
 
 if TYPE_CHECKING:
+    from kvtierd.control.v1 import control_pb2 as pb
     from kvtierd.engines.verify.engine_under_test import EngineUnderTest
     from kvtierd.engines.verify.steps import Proof, ProofOptions
 
@@ -236,11 +238,10 @@ def _verify_handover(
     """Tests the KV handover through this node's gateway, prints the result, and exits with 1 unless proved.
 
     Without ``key_file``, uses the gateway's API key file from the settings. Raises ``WorkloadError`` if this node has
-    no gateway, the settings have no prefill or decode engine, or that engine's plugin is not installed.
+    no gateway, or that routes to no decode engine.
     """
     from kvtierd.base.secrets.old_key_lines import read_last_client_key
     from kvtierd.plan.model import NodePlan
-    from kvtierd.plugins import load_plugins
     from kvtierd.workload.verify_handover import prove_handover
 
     with connect(settings, socket) as client:
@@ -251,14 +252,15 @@ def _verify_handover(
             "this node runs no gateway", hint="run it on a node of [gateway] nodes", code="gateway.not-here"
         )
     written = load_selected_settings(settings)
-    # The settings of a prefill host need not have the decode engines, whose plugin is then taken to be the same.
-    plugins_by_role = {engine.role: engine.plugin for engine in reversed(written.engine)}
-    plugin = plugins_by_role.get("decode") or plugins_by_role.get("prefill", "")
-    if (driver := load_plugins().drivers.get(plugin)) is None:
-        raise WorkloadError(
-            "the settings have no decode engine whose plugin is installed here", code="verify.no-decode"
-        )
-    prove = functools.partial(prove_handover, plan.gateway, workers, driver, options)
+
+    def count_prompts(worker: pb.GatewayWorker) -> pb.PromptCountsReply:
+        """Asks the engine's daemon, since only that reaches its port."""
+        with connect(settings, socket, node=None if worker.node == plan.node else worker.node) as daemon:
+            counts = daemon.prompt_counts(unit=worker.unit)
+        advised["node"] = None  # later errors are this node's
+        return counts
+
+    prove = functools.partial(prove_handover, plan.gateway, workers, count_prompts, options)
     if key_file:
         proof = asyncio.run(prove(str(key_file.absolute())))
     else:

@@ -146,7 +146,8 @@ LIMITS: Final[dict[str, dict[str, Limit]]] = {
     "PeerForwardRequest": dict.fromkeys(("rpc", "user", "command_id"), Limit(chars=64)),
     "ReportWorkersRequest": {"engines": _PER_ENGINE, "retired_names": Limit(items=MAX_MODELS)},
     "ReportedEngine": {"rank_ports": Limit(items=256), "api_key": Limit(chars=None)},
-    "ReportWorkersReply": {"counts": Limit(items=64)},
+    "ReportWorkersRequest.Door": {"certificate": Limit(chars=None)},
+    "ReportWorkersReply": {"counts": Limit(items=64), "certificate": Limit(chars=None)},
 }
 
 

@@ -321,23 +321,27 @@ class PlacedEngine(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., nodes: _Optional[_Iterable[str]] = ..., served_name: _Optional[str] = ..., role: _Optional[str] = ..., spans_hosts: _Optional[bool] = ..., weights_digest: _Optional[str] = ...) -> None: ...
 
 class PortFacts(_message.Message):
-    __slots__ = ("addresses", "ports")
+    __slots__ = ("addresses", "ports", "is_idle")
     class ClosedPort(_message.Message):
-        __slots__ = ("unit", "address", "port", "allow_from")
+        __slots__ = ("unit", "address", "port", "allow_from", "further_ports")
         UNIT_FIELD_NUMBER: _ClassVar[int]
         ADDRESS_FIELD_NUMBER: _ClassVar[int]
         PORT_FIELD_NUMBER: _ClassVar[int]
         ALLOW_FROM_FIELD_NUMBER: _ClassVar[int]
+        FURTHER_PORTS_FIELD_NUMBER: _ClassVar[int]
         unit: str
         address: str
         port: int
         allow_from: _containers.RepeatedScalarFieldContainer[str]
-        def __init__(self, unit: _Optional[str] = ..., address: _Optional[str] = ..., port: _Optional[int] = ..., allow_from: _Optional[_Iterable[str]] = ...) -> None: ...
+        further_ports: int
+        def __init__(self, unit: _Optional[str] = ..., address: _Optional[str] = ..., port: _Optional[int] = ..., allow_from: _Optional[_Iterable[str]] = ..., further_ports: _Optional[int] = ...) -> None: ...
     ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     PORTS_FIELD_NUMBER: _ClassVar[int]
+    IS_IDLE_FIELD_NUMBER: _ClassVar[int]
     addresses: _containers.RepeatedScalarFieldContainer[str]
     ports: _containers.RepeatedCompositeFieldContainer[PortFacts.ClosedPort]
-    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., ports: _Optional[_Iterable[_Union[PortFacts.ClosedPort, _Mapping]]] = ...) -> None: ...
+    is_idle: bool
+    def __init__(self, addresses: _Optional[_Iterable[str]] = ..., ports: _Optional[_Iterable[_Union[PortFacts.ClosedPort, _Mapping]]] = ..., is_idle: _Optional[bool] = ...) -> None: ...
 
 class ProofFacts(_message.Message):
     __slots__ = ("unit", "verdict", "detail", "key_digest", "seed", "length")
@@ -979,16 +983,29 @@ class ChangeHoldersReply(_message.Message):
     def __init__(self, code: _Optional[str] = ..., problem: _Optional[str] = ..., why: _Optional[str] = ..., hint: _Optional[str] = ..., unit: _Optional[str] = ..., memory_bytes: _Optional[int] = ...) -> None: ...
 
 class ReportWorkersRequest(_message.Message):
-    __slots__ = ("cluster", "sender", "engines", "retired_names")
+    __slots__ = ("cluster", "sender", "engines", "retired_names", "door", "is_door_only")
+    class Door(_message.Message):
+        __slots__ = ("port", "certificate", "is_running")
+        PORT_FIELD_NUMBER: _ClassVar[int]
+        CERTIFICATE_FIELD_NUMBER: _ClassVar[int]
+        IS_RUNNING_FIELD_NUMBER: _ClassVar[int]
+        port: int
+        certificate: str
+        is_running: bool
+        def __init__(self, port: _Optional[int] = ..., certificate: _Optional[str] = ..., is_running: _Optional[bool] = ...) -> None: ...
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
     ENGINES_FIELD_NUMBER: _ClassVar[int]
     RETIRED_NAMES_FIELD_NUMBER: _ClassVar[int]
+    DOOR_FIELD_NUMBER: _ClassVar[int]
+    IS_DOOR_ONLY_FIELD_NUMBER: _ClassVar[int]
     cluster: str
     sender: str
     engines: _containers.RepeatedCompositeFieldContainer[ReportedEngine]
     retired_names: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., engines: _Optional[_Iterable[_Union[ReportedEngine, _Mapping]]] = ..., retired_names: _Optional[_Iterable[str]] = ...) -> None: ...
+    door: ReportWorkersRequest.Door
+    is_door_only: bool
+    def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., engines: _Optional[_Iterable[_Union[ReportedEngine, _Mapping]]] = ..., retired_names: _Optional[_Iterable[str]] = ..., door: _Optional[_Union[ReportWorkersRequest.Door, _Mapping]] = ..., is_door_only: _Optional[bool] = ...) -> None: ...
 
 class ReportedEngine(_message.Message):
     __slots__ = ("unit", "instance", "listing", "reason", "id", "url", "model", "role", "bootstrap_port", "local_only", "served_name", "handover", "rank_ports", "is_headless", "api_key", "lacks_pool")
@@ -1027,7 +1044,7 @@ class ReportedEngine(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., instance: _Optional[str] = ..., listing: _Optional[str] = ..., reason: _Optional[str] = ..., id: _Optional[str] = ..., url: _Optional[str] = ..., model: _Optional[str] = ..., role: _Optional[str] = ..., bootstrap_port: _Optional[int] = ..., local_only: _Optional[bool] = ..., served_name: _Optional[str] = ..., handover: _Optional[str] = ..., rank_ports: _Optional[_Iterable[int]] = ..., is_headless: _Optional[bool] = ..., api_key: _Optional[str] = ..., lacks_pool: _Optional[bool] = ...) -> None: ...
 
 class ReportWorkersReply(_message.Message):
-    __slots__ = ("routed", "excluded", "running", "problem", "counts", "traffic")
+    __slots__ = ("routed", "excluded", "running", "problem", "counts", "traffic", "certificate", "way")
     class RoutedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -1059,13 +1076,17 @@ class ReportWorkersReply(_message.Message):
     PROBLEM_FIELD_NUMBER: _ClassVar[int]
     COUNTS_FIELD_NUMBER: _ClassVar[int]
     TRAFFIC_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATE_FIELD_NUMBER: _ClassVar[int]
+    WAY_FIELD_NUMBER: _ClassVar[int]
     routed: _containers.ScalarMap[str, int]
     excluded: _containers.ScalarMap[str, str]
     running: bool
     problem: str
     counts: _containers.RepeatedCompositeFieldContainer[ReportWorkersReply.Count]
     traffic: Traffic
-    def __init__(self, routed: _Optional[_Mapping[str, int]] = ..., excluded: _Optional[_Mapping[str, str]] = ..., running: _Optional[bool] = ..., problem: _Optional[str] = ..., counts: _Optional[_Iterable[_Union[ReportWorkersReply.Count, _Mapping]]] = ..., traffic: _Optional[_Union[Traffic, _Mapping]] = ...) -> None: ...
+    certificate: str
+    way: str
+    def __init__(self, routed: _Optional[_Mapping[str, int]] = ..., excluded: _Optional[_Mapping[str, str]] = ..., running: _Optional[bool] = ..., problem: _Optional[str] = ..., counts: _Optional[_Iterable[_Union[ReportWorkersReply.Count, _Mapping]]] = ..., traffic: _Optional[_Union[Traffic, _Mapping]] = ..., certificate: _Optional[str] = ..., way: _Optional[str] = ...) -> None: ...
 
 class ReportAccessesRequest(_message.Message):
     __slots__ = ("cluster", "sender", "level", "asked_level", "accesses")

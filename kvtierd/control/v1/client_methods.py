@@ -77,6 +77,9 @@ class ClientMethods:
     def engines(self) -> pb.NodeEngines:
         return self._call("Engines", pb.EnginesRequest())
 
+    def prompt_counts(self, unit: str | None = None) -> pb.PromptCountsReply:
+        return self._call("PromptCounts", pb.PromptCountsRequest(unit=unit))
+
     def cluster_engines(self) -> pb.ClusterEnginesReply:
         return self._call("ClusterEngines", pb.ClusterEnginesRequest())
 

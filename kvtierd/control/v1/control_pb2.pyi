@@ -409,6 +409,20 @@ class EngineRow(_message.Message):
     ttft_p95_seconds: float
     def __init__(self, unit: _Optional[str] = ..., name: _Optional[str] = ..., model: _Optional[str] = ..., state: _Optional[str] = ..., reason: _Optional[str] = ..., cards: _Optional[_Iterable[int]] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., ttft_p50_seconds: _Optional[float] = ..., ttft_p95_seconds: _Optional[float] = ...) -> None: ...
 
+class PromptCountsRequest(_message.Message):
+    __slots__ = ("unit",)
+    UNIT_FIELD_NUMBER: _ClassVar[int]
+    unit: str
+    def __init__(self, unit: _Optional[str] = ...) -> None: ...
+
+class PromptCountsReply(_message.Message):
+    __slots__ = ("computed_tokens", "received_tokens")
+    COMPUTED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    RECEIVED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    computed_tokens: int
+    received_tokens: int
+    def __init__(self, computed_tokens: _Optional[int] = ..., received_tokens: _Optional[int] = ...) -> None: ...
+
 class NodeEngines(_message.Message):
     __slots__ = ("name", "engines", "card_count", "free_cards", "witness", "emulated", "this_node", "error_code", "error")
     NAME_FIELD_NUMBER: _ClassVar[int]

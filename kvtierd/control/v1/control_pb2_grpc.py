@@ -134,6 +134,11 @@ class ControlStub:
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.EnginesRequest.SerializeToString,
                 response_deserializer=kvtierd_dot_v1_dot_control__pb2.NodeEngines.FromString,
                 _registered_method=True)
+        self.PromptCounts = channel.unary_unary(
+                '/kvtierd.v1.Control/PromptCounts',
+                request_serializer=kvtierd_dot_v1_dot_control__pb2.PromptCountsRequest.SerializeToString,
+                response_deserializer=kvtierd_dot_v1_dot_control__pb2.PromptCountsReply.FromString,
+                _registered_method=True)
         self.ClusterEngines = channel.unary_unary(
                 '/kvtierd.v1.Control/ClusterEngines',
                 request_serializer=kvtierd_dot_v1_dot_control__pb2.ClusterEnginesRequest.SerializeToString,
@@ -338,6 +343,13 @@ class ControlServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PromptCounts(self, request, context):
+        """How many prompt tokens an engine has computed and received, read now.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ClusterEngines(self, request, context):
         """Engines of every node. Answers within five seconds.
         """
@@ -522,6 +534,11 @@ def add_ControlServicer_to_server(servicer, server):
                     servicer.Engines,
                     request_deserializer=kvtierd_dot_v1_dot_control__pb2.EnginesRequest.FromString,
                     response_serializer=kvtierd_dot_v1_dot_control__pb2.NodeEngines.SerializeToString,
+            ),
+            'PromptCounts': grpc.unary_unary_rpc_method_handler(
+                    servicer.PromptCounts,
+                    request_deserializer=kvtierd_dot_v1_dot_control__pb2.PromptCountsRequest.FromString,
+                    response_serializer=kvtierd_dot_v1_dot_control__pb2.PromptCountsReply.SerializeToString,
             ),
             'ClusterEngines': grpc.unary_unary_rpc_method_handler(
                     servicer.ClusterEngines,
@@ -1124,6 +1141,33 @@ class Control:
             '/kvtierd.v1.Control/Engines',
             kvtierd_dot_v1_dot_control__pb2.EnginesRequest.SerializeToString,
             kvtierd_dot_v1_dot_control__pb2.NodeEngines.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PromptCounts(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvtierd.v1.Control/PromptCounts',
+            kvtierd_dot_v1_dot_control__pb2.PromptCountsRequest.SerializeToString,
+            kvtierd_dot_v1_dot_control__pb2.PromptCountsReply.FromString,
             options,
             channel_credentials,
             insecure,

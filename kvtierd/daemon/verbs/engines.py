@@ -11,7 +11,8 @@ from kvtierd.control.handlers import verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.control.wire import parse_message
 from kvtierd.daemon.report import unit_message
-from kvtierd.errors import ClusterError
+from kvtierd.engines.scraper import EngineScraper
+from kvtierd.errors import ClusterError, WorkloadError
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import EngineSnapshot, NpuSnapshot, Snapshot
 from kvtierd.plan.inventory import Npu
@@ -28,7 +29,8 @@ ASK_AGAIN_SECONDS = (
 class EngineVerbs:
     """Answers ``kvtierctl engines``. ``observe`` returns the node's present figures."""
 
-    def __init__(self, node: Node, observe: Callable[[], Snapshot]) -> None:
+    def __init__(self, node: Node, observe: Callable[[], Snapshot], scraper: EngineScraper) -> None:
+        self._scraper = scraper
         self._node = node
         self._observe = observe
 
@@ -84,6 +86,25 @@ class EngineVerbs:
             )
         )
         return row
+
+    @verb("PromptCounts")
+    async def prompt_counts(self, unit: str) -> pb.PromptCountsReply:
+        """Goes by the counters of prefill, or else by the misses and hits of L3. Raises ``WorkloadError``."""
+        unit_id = self._node.resolve_unit_id(unit)
+        seen = await self._scraper.observe_now(unit_id)
+        if seen is None:
+            raise WorkloadError(
+                f"the metrics of {unit_id} on {self._node.name} cannot be read",
+                why=self._scraper.problems.get(unit_id, "it is not ready"),
+                code="verify.answer",
+            )
+        if seen.prefill_computed_tokens is not None:
+            return pb.PromptCountsReply(
+                computed_tokens=seen.prefill_computed_tokens, received_tokens=seen.prefill_l3_tokens or 0
+            )
+        hit_tokens = seen.l3_hit_tokens or 0
+        missed_tokens = max(0, (seen.l3_query_tokens or 0) - hit_tokens)
+        return pb.PromptCountsReply(computed_tokens=missed_tokens, received_tokens=hit_tokens)
 
     @verb("ClusterEngines")
     async def cluster_engines(self) -> pb.ClusterEnginesReply:

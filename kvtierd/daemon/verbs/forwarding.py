@@ -22,7 +22,7 @@ from kvtierd.node.state import Node
 log = structlog.get_logger(__name__)
 
 # All that a peer may call. None of them changes settings, runs a command line of the caller's, or returns a key.
-QUESTIONS = frozenset({"Status", "Why", "Engines"})
+QUESTIONS = frozenset({"Status", "Why", "Engines", "PromptCounts"})
 UNIT_ORDERS = frozenset({"ControlUnit", "StopAll"})
 ORDERS = UNIT_ORDERS | {"Switchover"}
 

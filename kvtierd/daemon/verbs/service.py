@@ -302,7 +302,7 @@ class NodeVerbs:
         # Stopped counts too: while one operator waits for a start, another may stop the unit.
         if view.state in {UnitState.READY, UnitState.FAILED, UnitState.STOPPED}:
             return True
-        restarts_in_place = action == _UnitAction.RESTART and view.kind == "gateway"
+        restarts_in_place = action == _UnitAction.RESTART and view.kind in {"gateway", "door"}
         if restarts_in_place and view.state is UnitState.DEGRADED:
             return True  # that is how such a restart fails
         # An engine that serves without its pool has started too, although it does not count as ready.

@@ -20,6 +20,7 @@ from kvtierd.checks import (
 from kvtierd.doctor.host_files import container_mark
 from kvtierd.host.memory import parse_meminfo
 from kvtierd.quantities import GIB, format_size
+from kvtierd.settings.gateway import DEFAULT_DOOR_PORT
 
 GROUP = Group("platform")
 SMALL_SHM_BYTES = 4 * GIB
@@ -206,7 +207,7 @@ async def check_time_sync(context: CheckContext) -> Outcome:
     title="Firewall rules",
     why="Dropped packets make every call time out: elections are late and switchovers fail, and no log shows the"
     " cause.",
-    fix="firewall-cmd --permanent --add-port=5500-5501/tcp && firewall-cmd --reload, or the like in nftables, between the peers",
+    fix="firewall-cmd --permanent --add-port=5500-5502/tcp && firewall-cmd --reload, or the like in nftables, between the peers",
 )
 async def check_firewall(context: CheckContext) -> Outcome:
     """If nftables drops input by default, its rules mention the cluster's ports.
@@ -217,6 +218,8 @@ async def check_firewall(context: CheckContext) -> Outcome:
     if settings is None or settings.cluster.mode == "standalone":
         return absent("no peers")
     ports = [settings.cluster.port, settings.cluster.endpoint_port]
+    if settings.gateway is not None:
+        ports.append(settings.gateway.door_port or DEFAULT_DOOR_PORT)
     result = await context.run("nft", "list", "ruleset")
     if not result.ok:
         return unknown(result.describe())

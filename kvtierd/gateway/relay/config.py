@@ -11,6 +11,7 @@ from typing import Any, TypeVar
 from kvtierd.base.secrets.client_keys import ClientKey, OldLines, read_client_keys
 from kvtierd.base.secrets.files import read_secret
 from kvtierd.base.secrets.old_key_lines import RELAY_FILE
+from kvtierd.gateway.relay.doors import DoorAddress
 
 EXIT_CONFIG = 78  # a restart cannot help
 
@@ -34,6 +35,12 @@ class RelayFacts:
         engine_keys: By URL; "" if the engine requires none. One is missing if its node cannot read the key.
         served_names: By URL, where the engine's driver tells it.
         without_pool: The URLs of the engines that do not use the pool.
+        certificate: That of this host's identity; "" if it needs none.
+        doors: By node.
+        choosers: The nodes whose doors may choose for all gateways, in their order.
+        behind_doors: By URL, the node through whose door the engine is reached.
+        local_urls: By URL, where an engine of this host listens on loopback.
+        direct_urls: Those of all other engines.
     """
 
     models: list[str] = dataclasses.field(default_factory=list)
@@ -41,6 +48,12 @@ class RelayFacts:
     old_lines: OldLines = dataclasses.field(default_factory=OldLines)
     served_names: dict[str, str] = dataclasses.field(default_factory=dict)
     without_pool: list[str] = dataclasses.field(default_factory=list)
+    certificate: str = ""
+    doors: dict[str, DoorAddress] = dataclasses.field(default_factory=dict)
+    choosers: list[str] = dataclasses.field(default_factory=list)
+    behind_doors: dict[str, str] = dataclasses.field(default_factory=dict)
+    local_urls: dict[str, str] = dataclasses.field(default_factory=dict)
+    direct_urls: list[str] = dataclasses.field(default_factory=list)
 
     def encode(self) -> bytes:
         return json.dumps({"version": 1, **dataclasses.asdict(self)}, sort_keys=True).encode()
@@ -54,6 +67,15 @@ class RelayFacts:
             OldLines(**content["old_lines"]),
             content.get("served_names", {}),
             content.get("without_pool", []),
+            content.get("certificate", ""),
+            {
+                node: DoorAddress(door["host"], door["port"], door["certificate"])
+                for node, door in content.get("doors", {}).items()
+            },
+            content.get("choosers", []),
+            content.get("behind_doors", {}),
+            content.get("local_urls", {}),
+            content.get("direct_urls", []),
         )
 
 

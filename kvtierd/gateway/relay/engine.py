@@ -9,11 +9,14 @@ import json
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from yarl import URL
+
 from kvtierd.base.json_fields import Text
+from kvtierd.gateway.relay import doors
 from kvtierd.gateway.relay.cache_shape import CacheShape, read_sglang_shape, read_vllm_shape
 from kvtierd.gateway.relay.choice import Cache, Lane
 from kvtierd.gateway.relay.failures import Failures
-from kvtierd.gateway.relay.link import IDLE_SECONDS, EngineLink, EngineLinks, UnreachableError
+from kvtierd.gateway.relay.link import EngineLink, EngineLinks, UnreachableError, Way
 from kvtierd.gateway.relay.refusals import RefusalError
 from kvtierd.gateway.relay.routes import MODELS_ROUTE
 
@@ -40,6 +43,10 @@ class Listing:
     bootstrap_port: int | None = None
     transfers: bool = False
 
+    @property
+    def host(self) -> str:
+        return URL(self.url).host or ""
+
 
 class Engine:
     """An engine, for as long as it is listed or has requests.
@@ -54,14 +61,16 @@ class Engine:
         is_unreachable: The last connection to it has failed.
     """
 
-    def __init__(self, listing: Listing, on_change: Callable[[], None], *, routes_to_ranks: bool) -> None:
+    def __init__(
+        self, listing: Listing, on_change: Callable[[], None] = lambda: None, *, routes_to_ranks: bool = False
+    ) -> None:
         self.listing = listing
         self.name = "/".join(listing.id.split("/")[:2])
         self.key = ""
         self.planned_name = ""
         self.cards: dict[str, dict[str, Any]] = {}
         self.lanes = [Lane(listing.id, only_decodes=listing.role == "decode")]
-        self.links = EngineLinks(listing.url)
+        self.links = EngineLinks(Way(listing.url))
         self.failures = Failures()
         self.is_healthy = False
         self.is_unreachable = False
@@ -78,11 +87,19 @@ class Engine:
     def is_sglang(self) -> bool:
         return any(card.get("owned_by") == "sglang" for card in self.cards.values())
 
+    def follow_way(self, way: Way) -> None:
+        """Later requests go that way. Open ones go on."""
+        if way != self.links.way:
+            self.links.close()
+            self.links = EngineLinks(way)
+
     async def send(
         self, method: bytes, target: bytes, header_lines: bytes, body: Sequence[Text], *, with_key: bool
     ) -> EngineLink:
-        """Returns a link to give back to ``links``. Raises ``UnreachableError`` or ``RefusalError``."""
-        if self.key and with_key:
+        """Returns a link to ``give_back``. Raises ``UnreachableError`` or ``RefusalError``."""
+        if with_key and self.links.way.door is not None:
+            header_lines += b"%b: 1\r\n" % doors.KEY_HEADER
+        elif with_key and self.key:
             header_lines += b"Authorization: Bearer %b\r\n" % self.key.encode()
         try:
             link = await self.links.send(method, target, header_lines, body)
@@ -103,9 +120,7 @@ class Engine:
                 is_in_doubt = self.is_unreachable or not self.is_healthy
                 await asyncio.sleep(RECHECK_SECONDS if is_in_doubt else CHECK_SECONDS)
         finally:
-            self.links.close_idle(0)
-            # Requests that are still open give their links back later.
-            asyncio.get_running_loop().call_later(IDLE_SECONDS, self.links.close_idle, 0)
+            self.links.close()
 
     async def ask_for_cards(self) -> None:
         """Learns its models. Raises ``OSError`` or ``RefusalError``, and then keeps the last ones."""
@@ -128,7 +143,7 @@ class Engine:
             return False
         if status == 200 and not self._knows_cache:
             with contextlib.suppress(OSError):  # it is asked again at the next check
-                self._take_shape(await self._ask_for_shape())
+                self._take_shape(await self.ask_for_shape())
         return status == 200
 
     def _set_healthy(self, *, is_healthy: bool) -> None:
@@ -136,7 +151,13 @@ class Engine:
             self.is_healthy = is_healthy
             self._on_change()
 
-    async def _ask_for_shape(self) -> CacheShape:
+    async def ask_for_shape(self) -> CacheShape:
+        """Needs its cards. Raises ``OSError`` or ``RefusalError``."""
+        if self.links.way.door is not None:
+            status, shape = await self._get(doors.SHAPE_ROUTE, 3 * ASK_SECONDS)
+            if status != 200:
+                raise ConnectionError
+            return CacheShape(*json.loads(shape)[: len(CacheShape._fields)])
         if not self.is_sglang:
             _, metrics = await self._get("/metrics", ASK_SECONDS)
             return read_vllm_shape(metrics)
@@ -164,6 +185,9 @@ class Engine:
             link = await self.send(b"GET", target.encode(), b"", (), with_key=True)
             try:
                 body = await link.read_whole()
-                return link.status, body
             finally:
-                self.links.give_back(link)
+                link.give_back()
+        if link.status == doors.ENGINE_UNREACHABLE:
+            self.is_unreachable = True
+            raise UnreachableError
+        return link.status, body

@@ -3,37 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
-from collections.abc import Callable
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from kvtierd.gateway.relay.config import RelayFacts, facts_path
+from kvtierd.gateway.relay.doors import IDENTITY_FILE, DoorAddress, Identity
 from kvtierd.gateway.relay.engine import Engine, Listing
-
-T = TypeVar("T")
-
-
-class _FollowedFile(Generic[T]):
-    """The last content of a file that could be parsed."""
-
-    def __init__(self, path: Path, parse: Callable[[bytes], T], default: T) -> None:
-        self.content = default
-        self._path = path
-        self._parse = parse
-        self._version: object = None
-
-    def refresh(self) -> bool:
-        """Returns whether there is new content."""
-        with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
-            status = self._path.stat()
-            version = (status.st_ino, status.st_mtime_ns, status.st_size)
-            if version != self._version:
-                self.content = self._parse(self._path.read_bytes())
-                self._version = version
-                return True
-        return False
+from kvtierd.gateway.relay.followed_file import FollowedFile
+from kvtierd.gateway.relay.link import Way
 
 
 class EngineList:
@@ -41,6 +18,7 @@ class EngineList:
 
     Attributes:
         version: Grows with each change of the list, and of an engine's health, names or lanes.
+        choosers: The doors that may choose for all gateways, in their order; none if this gateway is the only one.
         is_retired: The daemon's questions go to another relay, so nothing tells this one of a change.
     """
 
@@ -48,8 +26,10 @@ class EngineList:
         self.version = 0
         self.is_retired = False
         self.listed: list[Engine] = []
-        self._workers = _FollowedFile[list[Listing]](Path(workers_file), _parse_workers, [])
-        self._facts = _FollowedFile(facts_path(workers_file), RelayFacts.decode, RelayFacts())
+        self.choosers: list[DoorAddress] = []
+        self.identity = Identity(str(Path(workers_file).with_name(IDENTITY_FILE)), "")
+        self._workers = FollowedFile[list[Listing]](Path(workers_file), _parse_workers, [])
+        self._facts = FollowedFile(facts_path(workers_file), RelayFacts.decode, RelayFacts())
         self._routes_to_ranks = routes_to_ranks
         self._watches: dict[Engine, asyncio.Task[None]] = {}
 
@@ -68,8 +48,11 @@ class EngineList:
         for engine in self._watches.keys() - self.listed:
             self._watches.pop(engine).cancel()
         facts = self._facts.content
+        self.identity = Identity(self.identity.file, facts.certificate)
+        self.choosers = [facts.doors[node] for node in facts.choosers]
         for engine in self.listed:
             url = engine.listing.url
+            self._find_way(engine, facts)
             engine.key = facts.engine_keys.get(url, engine.key)
             engine.planned_name = facts.served_names.get(url, engine.planned_name)
             for lane in engine.lanes:
@@ -79,6 +62,18 @@ class EngineList:
     def close_idle_links(self) -> None:
         for engine in self.listed:
             engine.links.close_idle()
+
+    def _find_way(self, engine: Engine, facts: RelayFacts) -> None:
+        listing = engine.listing
+        if listing.url in facts.behind_doors:
+            engine.follow_way(
+                Way(listing.url, facts.doors[facts.behind_doors[listing.url]], listing.id, self.identity)
+            )
+        elif listing.url in facts.local_urls:
+            engine.follow_way(Way(facts.local_urls[listing.url]))
+        elif listing.url in facts.direct_urls:
+            engine.follow_way(Way(listing.url))
+        # Otherwise the facts are newer than the list, which is about to lose the engine. It keeps its way until then.
 
     def _add(self, listing: Listing) -> Engine:
         engine = Engine(listing, self._count_change, routes_to_ranks=self._routes_to_ranks)

@@ -13,6 +13,7 @@ from typing import Final
 from aiohttp import web
 
 from kvtierd.gateway.relay import endings, handover
+from kvtierd.gateway.relay.doors import ENGINE_UNREACHABLE
 from kvtierd.gateway.relay.endings import Ending, StreamJudge
 from kvtierd.gateway.relay.engine import Engine
 from kvtierd.gateway.relay.headers import ClientHeaders, Headers, filter_answer_headers
@@ -165,17 +166,17 @@ class Exchange:
 
     async def _ask(self) -> Ending:
         if not self._shared.is_disaggregated:
-            return await self._ask_alone(self._place("both"))
+            return await self._ask_alone(await self._place("both"))
         router = self._shared.router
         if self._request.route not in GENERATING_ROUTES:
-            return await self._ask_alone(self._place("decode"))  # nothing is handed over
+            return await self._ask_alone(await self._place("decode"))  # nothing is handed over
         router.require_engines(self._demand.wanted, "decode")
         prefill_engine, *_ = router.require_engines(self._demand.wanted, "prefill")
         if prefill_engine.listing.bootstrap_port or prefill_engine.is_sglang:
             return await self._ask_both_at_once()
         if handover.count_choices(self._request) > 1:
             # The first choice's copy would free prefill's blocks under the others.
-            return await self._ask_alone(self._place("decode"))
+            return await self._ask_alone(await self._place("decode"))
         return await self._ask_one_after_the_other()
 
     async def _ask_alone(self, place: Place) -> Ending:
@@ -185,20 +186,20 @@ class Exchange:
         return await self._take(place, await self._send(place, changes))
 
     async def _ask_one_after_the_other(self) -> Ending:
-        prefill = self._place("prefill")
+        prefill = await self._place("prefill")
         limit = handover.limit_to_prefill(self._request, transfers=prefill.engine.listing.transfers)
         answer = await self._read_prefill(prefill, await self._send(prefill, limit))
         self._facts = take_cached_tokens(answer)
-        decode = self._place("decode")  # only now, since its load may have changed during the prefill
+        decode = await self._place("decode")  # only now, since its load may have changed during the prefill
         transfer = handover.take_transfer(answer) if prefill.engine.listing.transfers else {}
         return await self._take(decode, await self._send(decode, transfer))
 
     async def _ask_both_at_once(self) -> Ending:
-        prefill = self._place("prefill")
-        decode = self._place("decode")
+        prefill = await self._place("prefill")
+        decode = await self._place("decode")
         draw = functools.partial(secrets.randbits, 63)
         listing = prefill.engine.listing
-        rooms = handover.make_rooms(self._request, prefill.engine.links.host, listing.bootstrap_port, draw)
+        rooms = handover.make_rooms(self._request, listing.host, listing.bootstrap_port, draw)
         needs_logprobs = handover.asks_for_prompt_logprobs(self._request)
         for_prefill = encode_changes(routed_dp_rank=prefill.rank) if prefill.rank is not None else {}
         for_prefill |= encode_changes(stream=False) if needs_logprobs else {}
@@ -239,8 +240,8 @@ class Exchange:
         self._awaited = place.engine
         return await _read_success(place, link)
 
-    def _place(self, role: str) -> Place:
-        place = self._shared.router.place(self._demand, role, self._tried)
+    async def _place(self, role: str) -> Place:
+        place = await self._shared.router.place(self._demand, role, self._tried)
         self._cleanups.append(place.ticket.close)
         return place
 
@@ -253,7 +254,7 @@ class Exchange:
         headers = self._headers
         lines = headers.format_lines(has_chosen_rank="routed_dp_rank" in changes)
         link = await engine.send(b"POST", headers.target, lines, body, with_key=headers.has_key)
-        self._cleanups.append(functools.partial(engine.links.give_back, link))
+        self._cleanups.append(link.give_back)
         return link
 
     async def _take(self, place: Place, link: EngineLink) -> Ending:
@@ -276,6 +277,9 @@ class Exchange:
         return await stream.deliver(self._client, self._response)
 
     def _take_whole(self, link: EngineLink, body: bytes) -> Ending:
+        if link.status == ENGINE_UNREACHABLE:
+            self._awaited.is_unreachable = True
+            return endings.UNREACHABLE
         ending = endings.judge_whole(link.status, body, stops_at_mark=endings.may_stop_at_mark(self._request))
         if self._facts is not None and ending.status < 300:
             body = self._facts.add_to_answer(body)

@@ -36,6 +36,7 @@ from kvtierd.gateway.relay.routes import (
     InferenceRequest,
     parse_request,
 )
+from kvtierd.gateway.relay.shared_choice import SharedChooser
 
 _OWN_ID: Final = re.compile(r"[\w.:-]{1,128}", re.ASCII)
 _MAX_DUMMY_KEY_CHARS: Final = 8  # clients that need no key send one such as "EMPTY"
@@ -57,6 +58,7 @@ class Front:
         engines: EngineList,
         budget: DescriptorBudget,
         log: RequestLog,
+        shared_chooser: SharedChooser,
     ) -> None:
         self.active: dict[web.RequestHandler, tuple[asyncio.Task[Any], str]] = {}
         self.queue = Queue(budget.running_requests, options["queue_size"], options["queue_timeout_secs"])
@@ -66,7 +68,7 @@ class Front:
         self._engines = engines
         self._models = Models(engines, options["model_aliases"])
         self._shared = Shared(
-            Router(engines, options["policy"]),
+            Router(engines, options["policy"], shared_chooser),
             self._models,
             options["request_timeout_secs"],
             options["pd_disaggregation"],

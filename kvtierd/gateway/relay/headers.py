@@ -7,6 +7,7 @@ from typing import Final
 
 from aiohttp import web
 
+from kvtierd.gateway.relay.doors import ENGINE_HEADER, KEY_HEADER
 from kvtierd.gateway.relay.refusals import RefusalError
 from kvtierd.gateway.relay.routes import HANDOVER_HEADERS, refuse_handover
 
@@ -20,6 +21,7 @@ _HOP_HEADERS: Final = frozenset({
 # aiohttp has decoded the client's body, and the gateway must be able to read the answer.
 _NOT_FOR_ENGINES: Final = frozenset(name.encode() for name in _HOP_HEADERS) | {
     b"host", b"expect", b"authorization", b"x-api-key", b"content-encoding", b"accept-encoding",
+    ENGINE_HEADER, KEY_HEADER,
 }  # fmt: skip
 _RANK_HEADERS: Final = frozenset({b"x-data-parallel-rank", b"x-override-routed-dp-rank"})
 # With the second, vLLM's handover guard says on every route that an answer is cut. Other engines ignore it.

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import functools
 import socket
+import ssl
 import time
 from collections.abc import Callable, Sequence
-from typing import Final, cast
+from typing import Final, NamedTuple, cast
 
 import httptools
 from yarl import URL
 
 from kvtierd.base.json_fields import Text
+from kvtierd.gateway.relay import doors
 from kvtierd.gateway.relay.refusals import RefusalError
 
 CONNECT_SECONDS: Final = 5.0
@@ -41,15 +44,19 @@ class EngineLink(asyncio.Protocol):
         headers: The answer's, with the names as they came.
         is_complete: The answer has ended as HTTP requires.
         has_ended: It has, or the connection is lost.
+        keeps_alive: It has, and did not announce the end of the connection.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, owner: EngineLinks) -> None:
         self.status = 0
         self.headers: list[tuple[str, str]] = []
         self.is_complete = False
         self.has_ended = False
+        self.keeps_alive = False
         self.is_reusable = False
         self.idle_since_seconds = 0.0
+        self._owner = owner
+        self._copy: Callable[[bytes], None] | None = None
         self._parts: list[bytes] = []
         self._sink: Callable[[bytes], None] | None = None
         self._waiter: asyncio.Future[None] | None = None
@@ -60,7 +67,7 @@ class EngineLink(asyncio.Protocol):
     def send(self, head: bytes, body: Sequence[Text]) -> None:
         self.status = 0
         self.headers = []
-        self.is_complete = self.has_ended = self.is_reusable = False
+        self.is_complete = self.has_ended = self.keeps_alive = self.is_reusable = False
         self._transport.writelines((head, *body))
 
     def find_header(self, lowercase_name: str) -> str:
@@ -99,6 +106,10 @@ class EngineLink(asyncio.Protocol):
         if self._parts:
             sink(self._take_parts())
 
+    def copy_to(self, write: Callable[[bytes], None]) -> None:
+        """From now on, passes the answer on as it comes, with its head and its framing, and keeps nothing."""
+        self._copy = write
+
     def pause(self) -> None:
         if not self._transport.is_closing():
             self._transport.pause_reading()
@@ -107,16 +118,20 @@ class EngineLink(asyncio.Protocol):
         if not self._transport.is_closing():
             self._transport.resume_reading()
 
-    def release(self) -> None:
-        """Forgets the answer, so that the link can wait for the next request."""
-        self._sink = None
+    def give_back(self) -> None:
+        """Forgets the answer. The link waits for the next request if it can."""
+        if not self.is_reusable:
+            self.abort()
+            return
+        self._sink = self._copy = None
         self._parts.clear()
         self.resume()
         self.idle_since_seconds = time.monotonic()
+        self._owner.keep(self)
 
     def abort(self) -> None:
         """Closes the connection, upon which an engine ends its work on the request."""
-        self._sink = None
+        self._sink = self._copy = None
         self.is_reusable = False
         self._transport.abort()
 
@@ -140,6 +155,9 @@ class EngineLink(asyncio.Protocol):
             self.abort()
         if self._sink is not None and self._parts:
             self._sink(self._take_parts())
+        elif self._copy is not None:
+            self._parts.clear()
+            self._copy(data)
 
     def on_message_begin(self) -> None:
         if self.has_ended:
@@ -162,8 +180,9 @@ class EngineLink(asyncio.Protocol):
         if not self.status:
             return  # it was an interim answer
         self.is_complete = self.has_ended = True
+        self.keeps_alive = self._parser.should_keep_alive()
         # An engine that answers before it has read the request would take the rest for the next.
-        self.is_reusable = self._parser.should_keep_alive() and not self._transport.get_write_buffer_size()
+        self.is_reusable = self.keeps_alive and not self._transport.get_write_buffer_size()
         self.wake()
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -175,38 +194,53 @@ class EngineLink(asyncio.Protocol):
         self.wake()
 
 
-class EngineLinks:
-    """The connections to one address."""
+class Way(NamedTuple):
+    """How an engine is reached: at ``url``, or else through a door, which knows it as ``worker_id``."""
 
-    def __init__(self, url: str) -> None:
-        address = URL(url)
-        self.host = address.host or ""
-        self._port = address.port or 0
-        self._uses_tls = address.scheme == "https"
-        self._host_line = b"Host: %b\r\n" % address.raw_authority.encode()
+    url: str
+    door: doors.DoorAddress | None = None
+    worker_id: str = ""
+    identity: doors.Identity = doors.Identity("", "")
+
+
+class EngineLinks:
+    """The connections to one engine."""
+
+    def __init__(self, way: Way) -> None:
+        self.way = way
+        self._address = URL(way.url)
+        self._own_lines = b"Host: %b\r\n" % self._address.raw_authority.encode()
+        self._idle_seconds = IDLE_SECONDS
+        if way.door is not None:
+            self._own_lines += b"%b: %b\r\n" % (doors.ENGINE_HEADER, way.worker_id.encode())
+            self._idle_seconds = doors.IDLE_SECONDS  # a handshake takes longer than all else
         self._idle: list[EngineLink] = []  # the newest is last
 
     async def send(
         self, method: bytes, target: bytes, header_lines: bytes, body: Sequence[Text]
     ) -> EngineLink:
-        """Returns the link, which the caller must give back. Raises ``UnreachableError`` or ``RefusalError``."""
+        """Returns the link, which the caller must ``give_back``. Raises ``UnreachableError`` or ``RefusalError``."""
         link = self._take_idle() or await self._connect()
         length_line = b"Content-Length: %d\r\n" % sum(map(len, body)) if body else b""
-        head = b"%b %b HTTP/1.1\r\n%b%b%b\r\n" % (method, target, self._host_line, length_line, header_lines)
+        head = b"%b %b HTTP/1.1\r\n%b%b%b\r\n" % (method, target, self._own_lines, length_line, header_lines)
         link.send(head, body)
         return link
 
-    def give_back(self, link: EngineLink) -> None:
-        if link.is_reusable:
-            link.release()
+    def keep(self, link: EngineLink) -> None:
+        if self._idle_seconds:
             self._idle.append(link)
         else:
             link.abort()
 
-    def close_idle(self, older_than_seconds: float = IDLE_SECONDS) -> None:
-        limit_seconds = time.monotonic() - older_than_seconds
+    def close_idle(self) -> None:
+        limit_seconds = time.monotonic() - self._idle_seconds
         while self._idle and self._idle[0].idle_since_seconds <= limit_seconds:
             self._idle.pop(0).abort()
+
+    def close(self) -> None:
+        """Closes the idle links, and the others when they are given back."""
+        self._idle_seconds = 0
+        self.close_idle()
 
     def _take_idle(self) -> EngineLink | None:
         self.close_idle()
@@ -219,9 +253,10 @@ class EngineLinks:
     async def _connect(self) -> EngineLink:
         loop = asyncio.get_running_loop()
         try:
+            host, port, tls = self._find_server()
             async with asyncio.timeout(CONNECT_SECONDS):
                 transport, link = await loop.create_connection(
-                    EngineLink, self.host, self._port, ssl=self._uses_tls or None
+                    functools.partial(EngineLink, self), host, port, ssl=tls
                 )
         except OSError as error:
             if error.errno in {errno.EMFILE, errno.ENFILE}:
@@ -229,9 +264,19 @@ class EngineLinks:
             raise UnreachableError from None
         if transport.is_closing():
             raise UnreachableError
-        for option in _SOCKET_OPTIONS:
-            transport.get_extra_info("socket").setsockopt(*option)
+        notice_silence(transport)
         return link
+
+    def _find_server(self) -> tuple[str, int, ssl.SSLContext | bool | None]:
+        if (door := self.way.door) is not None:
+            return door.host, door.port, doors.make_caller_context(self.way.identity, door, doors.REQUESTS)
+        return self._address.host or "", self._address.port or 0, self._address.scheme == "https" or None
+
+
+def notice_silence(transport: asyncio.BaseTransport) -> None:
+    """Has the kernel end the connection once the other host has been silent for ``SILENT_SECONDS``."""
+    for option in _SOCKET_OPTIONS:
+        transport.get_extra_info("socket").setsockopt(*option)
 
 
 def refuse_for_descriptors() -> RefusalError:

@@ -68,6 +68,12 @@ class RequestLog:
             metric_names.IN_FLIGHT, "Requests that have left the queue.", registry=registry
         )
         self._health = Gauge(metric_names.HEALTH, "1 for a healthy worker.", ["worker"], registry=registry)
+        self._chooser = Gauge(
+            metric_names.CHOOSER,
+            "1 for the host whose door chooses for this gateway.",
+            ["host"],
+            registry=registry,
+        )
         self._writer = threading.Thread(target=self._write_lines, daemon=True)
         self._writer.start()
 
@@ -80,7 +86,10 @@ class RequestLog:
         else:
             self._dropped.inc()
 
-    def render_metrics(self, in_flight: int, engines: Iterable[Engine]) -> bytes:
+    def render_metrics(self, in_flight: int, engines: Iterable[Engine], chooser_host: str) -> bytes:
+        self._chooser.clear()
+        if chooser_host:
+            self._chooser.labels(chooser_host).set(1)
         self._in_flight.set(in_flight)
         self._health.clear()
         for engine in engines:

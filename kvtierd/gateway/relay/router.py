@@ -13,6 +13,7 @@ from kvtierd.gateway.relay.engine import Engine
 from kvtierd.gateway.relay.engine_list import EngineList
 from kvtierd.gateway.relay.models import Wanted
 from kvtierd.gateway.relay.refusals import RefusalError
+from kvtierd.gateway.relay.shared_choice import SharedChooser, SharedTicket
 
 
 class Demand(NamedTuple):
@@ -34,13 +35,14 @@ class Place(NamedTuple):
 
     engine: Engine
     rank: int | None
-    ticket: Ticket
+    ticket: Ticket | SharedTicket
 
 
 class Router:
-    """Keeps the chooser's lanes in step with the listed engines."""
+    """Its own chooser counts all of its requests, so that it can choose alone at any time."""
 
-    def __init__(self, engines: EngineList, policy: Policy) -> None:
+    def __init__(self, engines: EngineList, policy: Policy, shared: SharedChooser) -> None:
+        self._shared = shared
         self._engines = engines
         self._chooser = Chooser(policy)
         self._version = -1
@@ -56,16 +58,33 @@ class Router:
             raise refuse_unknown_model()
         raise RefusalError(503, "no_available_workers", f"no engine serves {wanted.served_name} now")
 
-    def place(self, demand: Demand, role: str, tried: Collection[Engine]) -> Place:
+    async def place(self, demand: Demand, role: str, tried: Collection[Engine]) -> Place:
         """Chooses an engine, and counts the request there. Raises ``RefusalError`` if there is none."""
+        lanes = self._list_lanes(demand, role, tried)
+        session = _hash_session(demand, role) if demand.session else 0
+        if not self._engines.choosers:
+            own = self._chooser.place(lanes, demand.blocks, session)
+            return Place(*self._owners[own.lane], own)
+        ticket = self._shared.open(demand.blocks, session)
+        try:
+            advised = await self._shared.ask(
+                ticket, self._chooser.follow_session(lanes, session) if session else lanes
+            )
+            # Again, since the daemon may meanwhile have been promised that an engine gets no more.
+            lanes = self._list_lanes(demand, role, tried)
+        except BaseException:
+            ticket.close()
+            raise
+        own = self._chooser.place([advised] if advised in lanes else lanes, demand.blocks, session)
+        self._shared.settle(ticket, own, advised)
+        return Place(*self._owners[own.lane], ticket)
+
+    def _list_lanes(self, demand: Demand, role: str, tried: Collection[Engine]) -> list[Lane]:
         engines = self.require_engines(demand.wanted, role)
         doubtful = [engine for engine in engines if engine.is_unreachable or engine.failures.by_client]
         if doubtful or tried or demand.wanted.adapter:
             engines = _narrow(engines, demand, tried)
-        lanes = [lane for engine in engines for lane in engine.lanes]
-        session = _hash_session(demand, role) if demand.session else 0
-        ticket = self._chooser.place(lanes, demand.blocks, session)
-        return Place(*self._owners[ticket.lane], ticket)
+        return [lane for engine in engines for lane in engine.lanes]
 
     def _follow_engines(self) -> None:
         engines = self._engines
@@ -82,6 +101,7 @@ class Router:
             if engine.is_healthy:
                 self._healthy.setdefault((engine.served_name, engine.listing.role), []).append(engine)
         self._chooser.size_pool(self._owners)
+        self._shared.set_lanes(lane for lane, (engine, _) in self._owners.items() if engine.is_healthy)
 
 
 def _hash_session(demand: Demand, role: str) -> int:

@@ -7,7 +7,6 @@ import contextlib
 import functools
 import logging
 import resource
-import signal
 import socket
 import ssl
 import sys
@@ -22,14 +21,14 @@ from kvtierd.base.secrets.client_keys import ClientKey
 from kvtierd.gateway.relay.admission import plan_descriptors
 from kvtierd.gateway.relay.config import StartError, read_admin_key, read_config, read_keys_of_clients
 from kvtierd.gateway.relay.engine_list import EngineList
+from kvtierd.gateway.relay.followed_file import POLL_SECONDS
 from kvtierd.gateway.relay.front import Front
 from kvtierd.gateway.relay.heap import keep_freed_memory
 from kvtierd.gateway.relay.request_log import RequestLog
+from kvtierd.gateway.relay.shared_choice import SharedChooser
+from kvtierd.gateway.relay.tenure import BACKLOG, Tenure
 
-OK = b"ok"  # the launcher expects this word
-BACKLOG = 4096
 IDLE_SECONDS = 90.0
-POLL_SECONDS = 0.2
 JOIN_SECONDS = 15.0  # below the launcher's wait for the start
 MAX_HEADER_BYTES = 65536  # of one line; proxies for single sign-on add long cookies
 READ_BYTES = 1024**2
@@ -55,8 +54,10 @@ class Relay:
             open_files, options["max_concurrent_requests"], is_disaggregated=options["pd_disaggregation"]
         )
         admin_key = read_admin_key(self._config)
-        self._front = Front(options, self._keys, admin_key, self._engines, self._budget, self._log)
-        self._is_stopping = False
+        self._shared_chooser = SharedChooser(self._engines)
+        self._front = Front(
+            options, self._keys, admin_key, self._engines, self._budget, self._log, self._shared_chooser
+        )
 
     async def run(
         self, channel: socket.socket, client_socket: socket.socket, metrics_socket: socket.socket
@@ -64,11 +65,13 @@ class Relay:
         """Serves until the channel is closed and the clients have left."""
         keep_freed_memory()
         following = asyncio.create_task(self._follow_engines())
+        connecting = asyncio.create_task(self._shared_chooser.stay_connected())
         try:
             await self._wait_for_engines()
             await self._serve(channel, client_socket, metrics_socket)
         finally:
             following.cancel()
+            connecting.cancel()
             self._log.close()
 
     async def _follow_engines(self) -> None:
@@ -96,30 +99,21 @@ class Relay:
             await loop.create_server(clients, sock=client_socket, ssl=self._tls, backlog=BACKLOG),
             await loop.create_server(scrapers, sock=metrics_socket),
         ]
-        channel.setblocking(False)
-        closing = asyncio.create_task(loop.sock_recv(channel, 1))
-        loop.add_signal_handler(signal.SIGTERM, self._stop, closing)
-        channel.send(OK)  # on this, the launcher closes the last relay's channel
-        await asyncio.wait([closing])
-        for listener in listeners:
-            listener.close()
+        tenure = Tenure()
+        await tenure.serve(channel, listeners)
         self._front.retire(self._read_present_keys)
         deadline_seconds = (
             time.monotonic() + IDLE_SECONDS + 2 * self._config["options"]["request_timeout_secs"]
         )
         # A connection that was accepted last may still be in its handshake, and is not counted yet.
-        await asyncio.sleep(POLL_SECONDS if self._is_stopping else 5 * POLL_SECONDS)
+        await asyncio.sleep(POLL_SECONDS if tenure.is_stopping else 5 * POLL_SECONDS)
         # An idle connection is left to its next answer or its timeout, since a request may be on its way.
-        while self._front.active or (clients.connections and not self._is_stopping):
+        while self._front.active or (clients.connections and not tenure.is_stopping):
             if time.monotonic() > deadline_seconds:
                 return
             self._front.follow_keys()
             await asyncio.sleep(POLL_SECONDS)
         await clients.shutdown(POLL_SECONDS)
-
-    def _stop(self, closing: asyncio.Task[bytes]) -> None:
-        self._is_stopping = True
-        closing.cancel()
 
     def _read_present_keys(self) -> Sequence[ClientKey]:
         """Returns the keys that a new relay would take; while it could take none, the last ones."""
@@ -128,7 +122,9 @@ class Relay:
         return self._keys
 
     async def _answer_metrics(self, _: web.BaseRequest) -> web.Response:
-        metrics = self._log.render_metrics(self._front.queue.running, self._engines.listed)
+        metrics = self._log.render_metrics(
+            self._front.queue.running, self._engines.listed, self._shared_chooser.chooser_host
+        )
         response = web.Response(body=metrics, content_type="text/plain")
         response.force_close()  # or a scraper would stay with a retired relay
         return response

@@ -11,7 +11,7 @@ from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan
 
 # Must list every ``UnitKind`` of ``plan.model``: ``queue_changed_restarts`` looks each unit's kind up here.
-STOP_ORDER = ("engine", "gateway", "pool", "meta", "endpoint")
+STOP_ORDER = ("engine", "gateway", "door", "pool", "meta", "endpoint")
 
 
 def queue_changed_restarts(node: Node, plan: NodePlan, edited: Collection[str] = ()) -> None:

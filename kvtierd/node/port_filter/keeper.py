@@ -4,28 +4,25 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.files import is_file_up_to_date, write_atomic
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job, run_shielded, suppress_and_log, write_in_thread
-from kvtierd.base.wording import join_names
 from kvtierd.endpoint.connect.accounts import ACCOUNTS_FILE_NAME, PoolAccounts
 from kvtierd.errors import KvtierError
 from kvtierd.host.packet_filter import is_in_force, run_nft
-from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.port_filter.admitted import AdmittedParties
 from kvtierd.node.state import Node
 from kvtierd.node.stores.closed_ports import FilterStore
 from kvtierd.plan.model import NodePlan
-from kvtierd.plan.network.addresses import is_loopback
+from kvtierd.plan.network.addresses import WILDCARDS, is_loopback
 from kvtierd.plan.network.closed_ports import (
+    ALL_ADDRESSES,
     ClosedPort,
     PortFacts,
-    engines_for_peers,
     list_closed_ports,
-    units_behind_filter,
 )
 from kvtierd.plan.network.filter_table import (
     FilterRules,
@@ -39,14 +36,11 @@ from kvtierd.units.unit_state import UnitState
 
 CHECK_SECONDS = 0.4  # less than a round, so that each round checks once
 RETRY_SECONDS = 10.0
-QUICK_TRIES = 3  # a round apart, so that one slow answer of nft sends no engine to loopback
+QUICK_TRIES = 3  # a round apart, so that one slow answer of nft leaves no port open for long
 _AT_REST = frozenset({UnitState.STOPPED, UnitState.FAILED})
 
 FILTER_FAILED = ProblemKind(
     "filter.failed", "The packet filter cannot be installed, so the closed ports are open."
-)
-ENGINES_ON_LOOPBACK = ProblemKind(
-    "filter.engines-on-loopback", "Without the packet filter, other nodes' gateways cannot reach the engines."
 )
 
 
@@ -55,27 +49,29 @@ class PortFilter:
 
     Args:
         revision_ports: Returns the filtered ports of the revisions that the units may start with.
+        direct_peers: Returns the nodes whose gateways cannot use the door.
 
     Attributes:
         failure: Why the table could not be installed, or "".
     """
 
     def __init__(
-        self, node: Node, applier: SettingsApplier, revision_ports: Callable[[], Iterable[ClosedPort]]
+        self,
+        node: Node,
+        revision_ports: Callable[[], Iterable[ClosedPort]],
+        direct_peers: Callable[[], Collection[str]],
     ) -> None:
         self._revision_ports = revision_ports
         self._node = node
-        self._applier = applier
+        self._direct_peers = direct_peers
         self._is_on = node.access.filters_ports
         self._name = table_name(node.settings.paths.runtime)
         self._store = FilterStore(node.state_dir, node.events.report_damaged_file)
         self._admitted = AdmittedParties(node, self._store)
         self._lock = asyncio.Lock()
         self._update_job = Job("update the packet filter")
-        self._replan_job = Job("plan for the packet filter")
         self._next_check_seconds = 0.0
         self._next_install_seconds = 0.0
-        self._next_replan_seconds = 0.0
         self._table: FilterTable | None = None  # the last that was given to nft
         self._rules: FilterRules | None = None  # those of that table
         self._updated_plan: NodePlan | None = None
@@ -104,7 +100,6 @@ class PortFilter:
             await self._write_accounts(plan, is_incomplete=is_incomplete)
             await self._update_table(plan, drops=is_incomplete)
             self._updated_plan = plan
-            self._replan_if_needed(plan)
             if not self._store.is_saved:
                 with suppress_and_log(
                     "save the closed ports", KvtierError
@@ -119,45 +114,34 @@ class PortFilter:
             await run_shielded("admit an operator to the closed ports", self.update())
 
     def why_not_start(self, filtered_ports: Iterable[ClosedPort]) -> str | None:
-        """Returns why a start that would leave loopback with these ports must wait, or ``None``.
-
-        If the table cannot be installed, the wait of a planned revision ends with a plan that keeps the engine on
-        loopback. A last good revision waits on.
-        """
+        """Returns why a revision of 0.7.0 that would leave loopback with these ports must wait, or ``None``."""
         plan = self._node.plan
-        needed = {(port.address, port.port) for port in filtered_ports}
-        if not self._is_on or plan is None or not needed:
-            return None
-        behind_filter = units_behind_filter(self._node.settings, plan)
         # An operator may since have chosen that address with ``host``.
-        needed -= {(use.address, use.port) for use in plan.ports if use.unit not in behind_filter}
-        return None if needed <= self._closed_addresses() else "waits for the packet filter"
+        chosen = {(use.address, use.port) for use in plan.ports} if plan is not None else set()
+        needed = [port.port for port in filtered_ports if (port.address, port.port) not in chosen]
+        return None if all(map(self.is_closed, needed)) else "waits for the packet filter"
 
-    def _closed_addresses(self) -> set[tuple[str, int]]:
-        """Returns each address and port that the table closes, or none if the table is not in force."""
+    def is_closed(self, number: int) -> bool:
+        """Returns whether the table is in force, and keeps other hosts from that port. True where no filter is wanted."""
+        if not self._is_on:
+            return True
         if self._table is None or self._rules is None or self.failure or is_in_force(self._table) is False:
-            return set()
-        return {(port.address, port.port) for port in self._rules.ports}
+            return False
+        return any(number in port.numbers and port.address in WILDCARDS for port in self._rules.ports)
 
     def facts(self) -> PortFacts | None:
         if self._updated_plan is None:
             return None  # the peers keep what the last daemon has said
         ports = (port for port in self._store.record.ports if port.to_accounts and port.to_hosts)
         reachable = tuple(port for port in ports if not is_loopback(port.address))
-        return PortFacts(addresses=self._admitted.own_addresses, ports=reachable)
+        return PortFacts(
+            addresses=self._admitted.own_addresses, ports=reachable, is_idle=not self._has_units()
+        )
 
     def problems(self) -> Iterator[Problem]:
         plan = self._node.plan
-        if plan is None or not self.failure:
-            return
-        if not plan.emulated:
+        if plan is not None and self.failure and not plan.emulated:
             yield self._describe_failure()
-        if names := [engine.name for engine in engines_for_peers(self._node.settings, plan.node)]:
-            yield ENGINES_ON_LOOPBACK(
-                f"without the packet filter, kvtierd starts {join_names(names)} on loopback, which the other nodes'"
-                " gateways cannot reach",
-                hint="once the filter is there, run kvtierctl apply",
-            )
 
     def notes(self) -> Iterator[str]:
         if self.failure and self._node.plan is not None and self._node.plan.emulated:
@@ -165,7 +149,6 @@ class PortFilter:
 
     def cancel(self) -> None:
         self._admitted.cancel()
-        self._replan_job.cancel()
 
     async def close(self) -> None:
         """Ends the updates, and removes the table if no unit is left. Otherwise the table outlives the daemon."""
@@ -199,6 +182,7 @@ class PortFilter:
     def _find_ports_of_old_settings(self, plan: NodePlan, planned: list[ClosedPort]) -> list[ClosedPort]:
         """Returns the closed ports that the plan has no more, of the units that may still listen on them."""
         in_plan = {(use.address, use.port) for use in plan.ports} | {(p.address, p.port) for p in planned}
+        closed_everywhere = {number for p in planned if p.address == ALL_ADDRESSES for number in p.numbers}
 
         def may_run_old_settings(unit: str) -> bool:
             view = self._node.view(unit)
@@ -209,7 +193,10 @@ class PortFilter:
 
         # The record has lost the ports of a unit that was stopped. Where it has one, it also has its exceptions.
         known = {(p.address, p.port): p for p in (*self._revision_ports(), *self._store.record.ports)}
-        return [port for key, port in known.items() if key not in in_plan and may_run_old_settings(port.unit)]
+        unplanned = [
+            port for key, port in known.items() if key not in in_plan and port.port not in closed_everywhere
+        ]
+        return [port for port in unplanned if may_run_old_settings(port.unit)]
 
     # -- putting it in force
 
@@ -230,8 +217,7 @@ class PortFilter:
     async def _update_table(self, plan: NodePlan, *, drops: bool) -> None:
         record = self._store.record
         peer_ports = {name: facts.ports for name, facts in record.peers.items() if facts.ports}
-        # Engines that stay on loopback for want of the table have no port in it, but must learn when it works.
-        has_work = bool(record.ports or peer_ports) or self._node.adjusted.lacks_filter
+        has_work = bool(record.ports or peer_ports)
         if not has_work or not self._has_units():
             await self._remove_table()
             return
@@ -242,6 +228,8 @@ class PortFilter:
             gid=accounts.gid,
             peer_addresses=self._admitted.peer_addresses(),
             peer_ports=peer_ports,
+            idle_peers={name for name, facts in record.peers.items() if facts.is_idle},
+            direct_peers=set(self._direct_peers()),
             drops=drops,
         )
         table = self._table if self._table and rules == self._rules else render_table(self._name, rules)
@@ -285,19 +273,3 @@ class PortFilter:
         self._failed_tries = self._failed_tries + 1 if failure else 0
         if is_new and not is_emulated:
             self._node.events.add("error", FILTER_FAILED.code, self._describe_failure().text)
-
-    def _replan_if_needed(self, plan: NodePlan) -> None:
-        """Has the engines without ``host`` planned on loopback while the table cannot be installed, and only then."""
-        node = self._node
-        is_missing = self._failed_tries >= QUICK_TRIES or (bool(self.failure) and node.adjusted.lacks_filter)
-        wanted = is_missing and bool(engines_for_peers(node.settings, plan.node))
-        is_due = node.plan_state.is_accepted and monotonic_seconds() >= self._next_replan_seconds
-        if wanted != node.adjusted.lacks_filter and is_due and self._has_units():
-            self._replan_job.start(self._replan, lacks_filter=wanted)
-
-    async def _replan(self, *, lacks_filter: bool) -> None:
-        self._next_replan_seconds = monotonic_seconds() + RETRY_SECONDS
-        await self._applier.adjust(
-            lambda adjusted: adjusted.model_copy(update={"lacks_filter": lacks_filter})
-        )
-        self._next_replan_seconds = 0.0

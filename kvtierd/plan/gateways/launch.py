@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import posixpath
 import unicodedata
 from collections.abc import Sequence
 
 from kvtierd.base.foreign import describe_exception
 from kvtierd.plan.engines.launch import PlannedEngine
 from kvtierd.plan.gateway import MAX_SERVED_NAME_CHARS, GatewayContext, GatewayLaunch
+from kvtierd.plan.gateways.door import SERVER_RESTARTS, plan_door, plan_readiness
 from kvtierd.plan.gateways.models import ServedModels, plan_served_models
 from kvtierd.plan.model import (
     LOCAL_TLS,
@@ -16,8 +16,6 @@ from kvtierd.plan.model import (
     FileSpec,
     GatewayPlan,
     HttpProbe,
-    Readiness,
-    RestartPolicy,
     UnitSpec,
     Worker,
 )
@@ -29,9 +27,9 @@ from kvtierd.plan.network.addresses import (
     local_address,
     node_address,
 )
-from kvtierd.plan.network.closed_ports import gateway_nodes, is_for_gateway, remote_gateways
+from kvtierd.plan.network.closed_ports import gateway_nodes, has_door, is_for_gateway, remote_gateways
 from kvtierd.plan.node_context import NodeContext
-from kvtierd.plan.units import FATAL_EXITS, engine_id, gateway_id
+from kvtierd.plan.units import engine_id, gateway_id
 from kvtierd.settings import GatewaySettings, Settings
 
 DEFAULT_METRICS_PORT = 29000
@@ -41,7 +39,7 @@ GATEWAY_USER = "kvtier-gateway"  # the packages make it
 def plan_gateway(
     node: NodeContext, engines: Sequence[PlannedEngine]
 ) -> tuple[GatewayPlan | None, list[UnitSpec], list[FileSpec]]:
-    """Returns the gateway's plan (``None`` without [gateway]), and its unit and files if this node is to have one.
+    """Returns the gateway's plan (``None`` without [gateway]), and the units and files of this node's gateway and door.
 
     Claims the gateway's ports, and adds notes and refusals to ``node``. A missing or failing driver gives no unit.
     """
@@ -50,14 +48,25 @@ def plan_gateway(
         return None, [], []
     served = plan_served_models(node, settings, engines)
     plan = _plan_workers(node, settings, engines, served)
-    if node.name not in plan.nodes:
-        if node.standalone:
-            node.remarks.note("gateway.elsewhere", f"no gateway runs here: [gateway] nodes lacks {node.name}")
-        return plan, [], []
-    unit_id = gateway_id(settings.name)
     settings = settings.model_copy(update={"user": settings.user or node.toolchain.gateway_user})
+    units: list[UnitSpec] = []
+    files: list[FileSpec] = []
+    if node.name in plan.nodes:
+        plan, units, files = _plan_local_gateway(node, settings, plan, served)
+    elif node.standalone:
+        node.remarks.note("gateway.elsewhere", f"no gateway runs here: [gateway] nodes lacks {node.name}")
+    if has_door(node.settings, node.name):
+        door, door_file = plan_door(node, settings, gateway_directory(node.settings))
+        return plan, [*units, door], [*files, door_file]
+    return plan, units, files
+
+
+def _plan_local_gateway(
+    node: NodeContext, settings: GatewaySettings, plan: GatewayPlan, served: ServedModels
+) -> tuple[GatewayPlan, list[UnitSpec], list[FileSpec]]:
+    unit_id = gateway_id(settings.name)
     _note_shared_user(node, settings.user)
-    directory = posixpath.dirname(admin_key_file(node.settings))
+    directory = gateway_directory(node.settings)
     context = GatewayContext(
         settings=settings,
         python=settings.python or node.toolchain.python,
@@ -91,14 +100,8 @@ def plan_gateway(
         files=tuple(f.path for f in files),
         # No secret_files: a gateway must not print its keys, and the systemd backend refuses units that may.
         ports=(settings.port, context.metrics_port),
-        readiness=Readiness(
-            probes=(HttpProbe(url=url + launch.health_path, tls=tls),),
-            interval_seconds=0.1,
-            liveness_seconds=10,
-            kill_when_hung=True,
-        ),
-        # 720 tries, 5 s apart, are about an hour.
-        restart=RestartPolicy(first_seconds=0.1, longest_seconds=5, limit=720, fatal_exit_codes=FATAL_EXITS),
+        readiness=plan_readiness(HttpProbe(url=url + launch.health_path, tls=tls)),
+        restart=SERVER_RESTARTS,
         stop=launch.stop,
         restarts_in_place=launch.restarts_in_place,
     )
@@ -112,9 +115,13 @@ def plan_gateway(
     return plan.model_copy(update=local), [unit], files
 
 
+def gateway_directory(settings: Settings) -> str:
+    return f"{settings.paths.state}/gateway"
+
+
 def admin_key_file(settings: Settings) -> str:
     """Returns the path of the generated key of the gateway's control plane. The gateway's user owns the file."""
-    return f"{settings.paths.state}/gateway/admin.key"
+    return f"{gateway_directory(settings)}/admin.key"
 
 
 def _note_shared_user(node: NodeContext, user: str | None) -> None:
@@ -188,7 +195,8 @@ def _plan_workers(
     for planned in engines:
         engine = planned.settings
         unit_id = engine_id(planned.settings.name)
-        local_only = bool(remote) and is_loopback(engine.host)
+        local_only = bool(remote) and engine.has_host and is_loopback(engine.host)
+        on_loopback = bool(remote) and not engine.has_host
         name = served.names.get(engine.name, "")
         why = _why_no_worker(planned, settings.model, disaggregated=disaggregated)
         # plan_served_models gives every value of names an entry in models.
@@ -197,8 +205,10 @@ def _plan_workers(
             why = describe_weights_mismatch(engine.model, name, served.models[name])
             node.remarks.note("gateway.model", f"engine {engine.name} stays out of the gateway: {why}")
         if local_only and why is None:
-            remedy = "remove host from its [[engine]]" if engine.has_host else "the packet filter is missing"
-            problem = f"it listens on {engine.host}, which the gateway on {', '.join(remote)} cannot reach; {remedy}"
+            problem = (
+                f"its host is {engine.host}, so the gateway on {', '.join(remote)} does not get it;"
+                " remove host from its [[engine]]"
+            )
             node.remarks.note("gateway.loopback", f"engine {engine.name}: {problem}")
             # A gateway on this node can still reach it, so it is excluded only if there is none.
             if node.name not in nodes:
@@ -227,7 +237,7 @@ def _plan_workers(
                 " prompt again unless they find it in the pool",
             )
         url = planned.context.url
-        if engine.host in WILDCARDS and not node.standalone:
+        if on_loopback or (engine.host in WILDCARDS and not node.standalone):
             url = f"http://{bracket_ipv6(address)}:{planned.context.port}"
         workers[unit_id] = Worker(
             id=f"{node.name}/{engine.name}",
@@ -239,6 +249,7 @@ def _plan_workers(
             served_name=name,
             handover=planned.launch.handover,
             rank_ports=tuple(planned.launch.rank_ports.values()),
+            on_loopback=on_loopback,
         )
     return GatewayPlan(
         driver=settings.plugin,
@@ -248,7 +259,20 @@ def _plan_workers(
         disaggregated=disaggregated,
         workers=workers,
         excluded=excluded,
+        handover_ports=_list_handover_ports(node, engines) if disaggregated else {},
     )
+
+
+def _list_handover_ports(node: NodeContext, engines: Sequence[PlannedEngine]) -> dict[str, tuple[int, ...]]:
+    """Parts without HTTP have them too."""
+    ports = {
+        engine_id(each.settings.name): sorted(
+            set(filter(None, (each.launch.bootstrap_port, *each.launch.handover_ports)))
+        )
+        for each in engines
+        if each.settings.role != "both" and is_for_gateway(node.settings, each.settings)
+    }
+    return {unit: tuple(numbers) for unit, numbers in ports.items() if numbers}
 
 
 def describe_weights_mismatch(model: str, name: str, served_model: str) -> str:

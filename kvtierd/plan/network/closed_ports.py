@@ -1,22 +1,25 @@
-"""Decides which ports the packet filter closes, and which engines leave loopback for other nodes' gateways. Pure."""
+"""Decides which ports the packet filter closes, and which nodes have a door. Pure."""
 
 from __future__ import annotations
 
 import ipaddress
-from collections.abc import Iterator
+import itertools
+from collections.abc import Iterator, Sequence
 from typing import Annotated
 from urllib.parse import urlsplit
 
-from pydantic import AfterValidator
+from pydantic import AfterValidator, Field
 
 from kvtierd.mmc_conf.urls import is_ip_address
 from kvtierd.plan.model import NodePlan, Note, Worker
-from kvtierd.plan.network.addresses import is_loopback, node_address
+from kvtierd.plan.network.addresses import MAX_PORT, is_loopback, node_address
 from kvtierd.plan.record import Record
 from kvtierd.plan.units import ENDPOINT_ID, META_ID, engine_id
 from kvtierd.settings import EngineSettings, Settings
 from kvtierd.settings.engine import Network
 from kvtierd.settings.section import Port
+
+ALL_ADDRESSES = "::"
 
 IpAddress = Annotated[str, AfterValidator(lambda text: str(ipaddress.ip_address(text)))]
 
@@ -27,7 +30,8 @@ class ClosedPort(Record):
     Attributes:
         address: Where the unit listens; a wildcard stands for all addresses of the host.
         to_accounts: It is closed to all accounts but kvtierd's, here and on the peers.
-        to_hosts: It is closed to all hosts but the peers.
+        to_hosts: It is closed to other hosts. The peers keep the pool's ports, and those of handovers.
+        further_ports: So many after ``port`` are closed alike.
         allow_from: Networks that may connect all the same.
     """
 
@@ -37,13 +41,24 @@ class ClosedPort(Record):
     to_accounts: bool = True
     to_hosts: bool = True
     allow_from: tuple[Network, ...] = ()
+    further_ports: Annotated[int, Field(ge=0)] = 0
+    is_for_handovers: bool = False
+
+    @property
+    def numbers(self) -> range:
+        return range(self.port, min(self.port + self.further_ports, MAX_PORT) + 1)
 
 
 class PortFacts(Record):
-    """What a node tells its peers: the addresses that it connects from, and the ports to keep other accounts from."""
+    """What a node tells its peers: the addresses that it connects from, and the ports to keep other accounts from.
+
+    Attributes:
+        is_idle: It runs no unit, and so has no table that holds its other accounts back.
+    """
 
     addresses: tuple[IpAddress, ...] = ()
     ports: tuple[ClosedPort, ...] = ()
+    is_idle: bool = False
 
 
 def gateway_nodes(settings: Settings, node: str) -> tuple[str, ...]:
@@ -66,23 +81,17 @@ def is_for_gateway(settings: Settings, engine: EngineSettings) -> bool:
     return settings.gateway is not None and settings.gateway.model in {None, engine.model}
 
 
-def engines_for_peers(settings: Settings, node: str) -> list[EngineSettings]:
-    """Returns the node's engines that have no ``host`` and that a gateway on another node may want."""
-    if not remote_gateways(settings, node):
-        return []
-    local_engines = [engine for engine in settings.engine if not engine.nodes or node in engine.nodes]
-    return [engine for engine in local_engines if not engine.has_host and is_for_gateway(settings, engine)]
+def has_door(settings: Settings, node: str) -> bool:
+    """Returns whether another node's gateway may want this node's engines, or its choices."""
+    engines = (engine for engine in settings.engine if not engine.nodes or node in engine.nodes)
+    is_wanted = node in gateway_nodes(settings, node) or any(
+        is_for_gateway(settings, each) for each in engines
+    )
+    return is_wanted and bool(remote_gateways(settings, node))
 
 
-def wildcard_for(settings: Settings, node: str) -> str:
-    """Returns the address on which an engine listens to be reached both at the node's address and on loopback."""
-    return "::" if ":" in node_address(settings.cluster, node) else "0.0.0.0"
-
-
-def units_behind_filter(settings: Settings, plan: NodePlan) -> set[str]:
-    """Returns the ids of the engines that the plan has taken off loopback. They may start only behind the filter."""
-    wanted = {engine_id(engine.name) for engine in engines_for_peers(settings, plan.node)}
-    return {use.unit for use in plan.ports if use.unit in wanted and not is_loopback(use.address)}
+def admits_other_hosts(engine: EngineSettings) -> bool:
+    return any(not is_loopback(network.partition("/")[0]) for network in engine.allow_from)
 
 
 def list_closed_ports(settings: Settings, plan: NodePlan) -> list[ClosedPort]:
@@ -92,16 +101,15 @@ def list_closed_ports(settings: Settings, plan: NodePlan) -> list[ClosedPort]:
 
 def note_needless_networks(settings: Settings, plan: NodePlan) -> Iterator[Note]:
     """Yields a note for each engine of the plan whose ``allow_from`` has no effect, or none beyond this host."""
-    closed = {port.unit: port for port in _engine_ports(settings, plan)}
+    closed = {port.unit: port for port in reversed(list(_engine_ports(settings, plan)))}
     for engine in settings.engine:
         unit = engine_id(engine.name)
         if not engine.allow_from or plan.unit(unit) is None:
             continue
-        is_for_other_hosts = any(not is_loopback(network.partition("/")[0]) for network in engine.allow_from)
         if unit not in closed:
             message = f"engine {engine.name}: allow_from has no effect, since its port is not closed"
             yield Note(code="engine.allow-from", message=message)
-        elif is_for_other_hosts and is_loopback(closed[unit].address):
+        elif admits_other_hosts(engine) and is_loopback(closed[unit].address):
             message = (
                 f"engine {engine.name} listens on loopback; set host for the other hosts in its allow_from"
             )
@@ -122,29 +130,40 @@ def _pool_ports(settings: Settings, plan: NodePlan) -> Iterator[ClosedPort]:
 
 def _as_ip_address(host: str) -> str:
     """Returns the address, or for a host name, which may stand for any of this host's, the wildcard."""
-    return host if is_ip_address(host) else "::"
+    return host if is_ip_address(host) else ALL_ADDRESSES
 
 
 def _engine_ports(settings: Settings, plan: NodePlan) -> Iterator[ClosedPort]:
     if settings.gateway is None or plan.gateway is None:
         return
-    behind_filter = units_behind_filter(settings, plan)
     for engine in settings.engine:
         unit = engine_id(engine.name)
+        handover_ports = plan.gateway.handover_ports.get(unit, ())
         worker = plan.gateway.workers.get(unit)
-        is_behind_key = worker is not None and settings.gateway.api_key_file is not None
-        if not is_behind_key and unit not in behind_filter:
-            continue
-        address = wildcard_for(settings, plan.node) if unit in behind_filter else engine.host
-        # Only its HTTP servers: its other ports are for parts and partners, which may use any network.
-        ports = {use.port for use in plan.ports if (use.unit, use.address) == (unit, address)}
-        if worker is not None:
-            ports = _worker_ports(worker)
-        for port in sorted(ports):
+        has_key = settings.gateway.api_key_file is not None
+        if worker is not None and (has_key or worker.on_loopback):
+            # On all addresses, since the door may open the port at the node's, and a run of 0.7.0 has it there.
+            address = ALL_ADDRESSES if worker.on_loopback else engine.host
+            for port in sorted(_http_ports(worker)):
+                yield ClosedPort(
+                    unit=unit, address=address, port=port, to_accounts=has_key, allow_from=engine.allow_from
+                )
+        for first, *further in _split_into_runs(handover_ports):
             yield ClosedPort(
-                unit=unit, address=address, port=port, to_accounts=is_behind_key, allow_from=engine.allow_from
+                unit=unit,
+                address=ALL_ADDRESSES,  # an engine chooses the address of these by itself
+                port=first,
+                further_ports=len(further),
+                allow_from=engine.allow_from,
+                is_for_handovers=True,
             )
 
 
-def _worker_ports(worker: Worker) -> set[int]:
-    return set(filter(None, (urlsplit(worker.url).port, worker.bootstrap_port, *worker.rank_ports)))
+def _http_ports(worker: Worker) -> set[int]:
+    return set(filter(None, (urlsplit(worker.url).port, *worker.rank_ports)))
+
+
+def _split_into_runs(ports: Sequence[int]) -> Iterator[list[int]]:
+    """Yields the consecutive ones of sorted ports."""
+    for _, run in itertools.groupby(enumerate(ports), lambda pair: pair[1] - pair[0]):
+        yield [port for _, port in run]

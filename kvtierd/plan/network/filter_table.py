@@ -14,6 +14,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from kvtierd.plan.network.addresses import WILDCARDS, is_loopback
 from kvtierd.plan.network.closed_ports import ClosedPort
+from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.settings.model import PathsSettings
 
 DISCARD_PORT = 9
@@ -30,6 +31,8 @@ class FilterRules:
         uids, gid: kvtierd's accounts, and the group of its operators.
         peer_addresses: By node.
         peer_ports: By node, the ports that a peer has closed to other accounts. Only this host can tell its own apart.
+        idle_peers: Those that run no unit. They get no port of a handover.
+        direct_peers: Those whose gateways cannot use the door. Their addresses open the engines.
         drops: Other accounts get no answer in place of a refusal, so that their kernel tries again.
     """
 
@@ -38,6 +41,8 @@ class FilterRules:
     gid: int | None = None
     peer_addresses: Mapping[str, Collection[str]] = dataclasses.field(default_factory=dict)
     peer_ports: Mapping[str, Sequence[ClosedPort]] = dataclasses.field(default_factory=dict)
+    idle_peers: Collection[str] = ()
+    direct_peers: Collection[str] = ()
     drops: bool = False
 
 
@@ -70,9 +75,12 @@ def removal_commands(name: str) -> str:
 def render_table(name: str, rules: FilterRules) -> FilterTable:
     outgoing = list(_outgoing_rules(rules))
     incoming = list(_incoming_rules(rules))
-    digest = hashlib.sha256("\n".join([name, *outgoing, *incoming]).encode()).digest()[:8]
+    forwarded = list(_forwarded_rules(rules))
+    digest = hashlib.sha256("\n".join([name, *outgoing, *incoming, *forwarded]).encode()).digest()[:8]
     canary = f'oifname "lo" udp dport {DISCARD_PORT} @th,64,64 0x{digest.hex()} drop'
     chains = _render_chain("output", [canary, *outgoing]) + _render_chain("input", incoming)
+    if forwarded:
+        chains += _render_chain("forward", forwarded)
     return FilterTable(f"{removal_commands(name)}table inet {name} {{\n{chains}}}\n", digest)
 
 
@@ -90,21 +98,42 @@ def _outgoing_rules(rules: FilterRules) -> Iterator[str]:
         yield f"meta skgid {rules.gid} accept"
     own_ports = [port for port in rules.ports if port.to_accounts]
     yield from _port_rules('oifname "lo" ', own_ports, verdict)
+    # Not on loopback: hosts have equal addresses, such as that of docker's bridge.
+    yield from _peer_port_rules('oifname != "lo" ', rules, verdict)
+
+
+def _forwarded_rules(rules: FilterRules) -> Iterator[str]:
+    """Yields the rules that keep bridged containers from the peers' ports. Their packets leave under this host's address."""
+    if rules.peer_ports:
+        yield from _OTHER_PACKETS
+        yield from _peer_port_rules("", rules, _REJECT)
+
+
+def _peer_port_rules(prefix: str, rules: FilterRules, verdict: str) -> Iterator[str]:
     for peer, ports in sorted(rules.peer_ports.items()):
-        # Not on loopback: hosts have equal addresses, such as that of docker's bridge.
-        yield from _port_rules('oifname != "lo" ', ports, verdict, rules.peer_addresses.get(peer, ()))
+        yield from _port_rules(prefix, ports, verdict, rules.peer_addresses.get(peer, ()))
 
 
 def _incoming_rules(rules: FilterRules) -> Iterator[str]:
-    """Yields the rules that keep all hosts but the peers from the closed ports."""
+    """Yields the rules that keep other hosts from the closed ports."""
     ports = [port for port in rules.ports if port.to_hosts and not is_loopback(port.address)]
     if not ports:
         return
     yield from _OTHER_PACKETS
     yield 'iifname "lo" accept'
-    peers = {address for addresses in rules.peer_addresses.values() for address in addresses}
-    yield from (f"{source} accept" for _, source in _match_addresses("saddr", peers))
-    yield from _port_rules("", ports, _REJECT)
+    peers = rules.peer_addresses.keys()
+    pool_ports = [port for port in ports if port.unit in {META_ID, ENDPOINT_ID}]
+    handover_ports = [port for port in ports if port.is_for_handovers]
+    http_ports = [port for port in ports if port not in pool_ports and port not in handover_ports]
+    # In this order, since a record of 0.7.0 has a bootstrap port among the others.
+    for some_ports, admitted in (
+        (pool_ports, peers),
+        (handover_ports, peers - set(rules.idle_peers)),
+        (http_ports, peers & set(rules.direct_peers)),
+    ):
+        addresses = tuple(sorted(address for peer in admitted for address in rules.peer_addresses[peer]))
+        opened = [port.model_copy(update={"allow_from": port.allow_from + addresses}) for port in some_ports]
+        yield from _port_rules("", opened, _REJECT)
 
 
 def _port_rules(
@@ -116,7 +145,7 @@ def _port_rules(
     """
     groups: dict[tuple[str, tuple[str, ...]], set[int]] = defaultdict(set)
     for port in ports:
-        groups[port.address, port.allow_from].add(port.port)
+        groups[port.address, port.allow_from].update(port.numbers)
     for (address, networks), numbers in sorted(groups.items()):
         for version, destination in _match_listener(address, host_addresses):
             match = f"{prefix}{destination} tcp dport {_render_set(sorted(numbers))}"

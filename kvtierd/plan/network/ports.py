@@ -89,9 +89,16 @@ class PortPlan:
         return port
 
     def claim_default(
-        self, preferred: int, unit: str, purpose: str, *, setting: str, avoid: AbstractSet[int]
+        self,
+        preferred: int,
+        unit: str,
+        purpose: str,
+        *,
+        setting: str,
+        avoid: AbstractSet[int],
+        address: str = "127.0.0.1",
     ) -> int:
-        """Claims and returns ``preferred`` or the next free port above it, with a note if ``preferred`` is taken.
+        """Claims and returns ``preferred`` or the next free port above it, with a note if there is a ``setting`` for it.
 
         A running unit keeps the port to which it was moved earlier.
 
@@ -102,10 +109,10 @@ class PortPlan:
         port = present if 0 < present - preferred <= _MAX_KEPT_MOVE else preferred
         while port in avoid or not self.is_free(port):
             port += 1
-        if preferred in avoid or not self.is_free(preferred):
+        if setting and (preferred in avoid or not self.is_free(preferred)):
             self._remarks.note(
                 "port.moved",
                 f"port {preferred} is taken, so {unit} ({purpose}) uses {port}; to choose: {setting}",
             )
-        self._uses.append(PortUse(port=port, unit=unit, purpose=purpose))
+        self._uses.append(PortUse(port=port, address=address, unit=unit, purpose=purpose))
         return port

@@ -11,7 +11,7 @@ from tests.rollouts.world.clients import start_counting
 from tests.rollouts.world.driver import FATAL_EXIT_CODE, READY_LINE
 from tests.rollouts.world.runs import Run, read_values
 
-LOAD_SECONDS = {"engine": 8.0, "pool": 1.0, "meta": 0.5, "endpoint": 0.3, "gateway": 0.5}
+LOAD_SECONDS = {"engine": 8.0, "pool": 1.0, "meta": 0.5, "endpoint": 0.3, "gateway": 0.5, "door": 0.5}
 LONG_LOAD_SECONDS = 900.0
 STOP_SECONDS = 1.0
 POLL_SECONDS = 0.25

@@ -18,7 +18,7 @@ def is_bad(value):
 
 def service_of(slot):
     """Returns an engine's model, "pool" for the MetaService and the holders, or the kind of any other unit."""
-    if slot in {"endpoint", "gateway"}:
+    if slot in {"endpoint", "gateway", "door"}:
         return slot
     return "pool" if slot in {"pool", "meta"} else slot[0]
 

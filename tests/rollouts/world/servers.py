@@ -15,6 +15,8 @@ async def answer_request(run, path):
         return world.pool.answer_meta_request(path)
     if run.kind == "gateway":
         return _answer_as_gateway(run, path)
+    if run.kind == "door":
+        return {}
     return await _answer_as_engine(run, path)
 
 

@@ -146,11 +146,20 @@ class SimulatedSystem:
 
     async def ask_main_process(self, pid, purpose, request, max_answer_bytes):
         await asyncio.sleep(0.001)
-        gateway = next((run for run in self._host.backend.running("gateway") if run.process.pid == pid), None)
-        if gateway is None or not gateway.listens:
+        run = next((run for run in self._host.backend.running() if run.process.pid == pid), None)
+        if run is None or run.kind not in {"gateway", "door"} or not run.listens:
             raise ConnectionRefusedError
-        start_counting(gateway)
+        if run.kind == "gateway":
+            start_counting(run)
         return b"ok"
+
+    def runs_old_gateway(self, launcher_pid):
+        return False
+
+    async def knock_at_door(self, door, identity):
+        await asyncio.sleep(0.001)
+        host = next(host for host in self._host.world.hosts.values() if host.address == door.host)
+        return "" if host.listener_on(door.port) else "Connection refused"
 
     # -- HTTP
 

@@ -1,9 +1,10 @@
-"""An engine that kvtierd has taken off loopback starts only behind the packet filter, whichever revision it gets."""
+"""A revision that 0.7.0 has taken off loopback starts only behind the packet filter."""
 
 import pytest
 
 from kvtierd.node.port_filter import keeper
 from kvtierd.plan.model import GatewayPlan, PortUse
+from kvtierd.plan.network.closed_ports import ClosedPort
 from kvtierd.rollout import starts
 from tests.support.node_lab import unit_spec
 from tests.unit.daemon.round_lab import open_labs
@@ -33,7 +34,6 @@ class Host:
         monkeypatch.setattr(keeper, "is_in_force", lambda table: table.commands == self.table)
         monkeypatch.setattr(keeper, "CHECK_SECONDS", 0)
         monkeypatch.setattr(keeper, "RETRY_SECONDS", 0)
-        monkeypatch.setattr(keeper.PortFilter, "_replan_if_needed", lambda *_: None)
         self.lab = lab = make_lab(**SECTIONS)
         lab.daemon.parts.port_filter._is_on = True
         monkeypatch.setattr(lab.daemon.parts.attempts, "exchange_with_peers", _no_peers)
@@ -70,6 +70,9 @@ async def host(tmp_path, monkeypatch):
         lab = host.lab
         host.plan(WILDCARD)
         await lab.run_until(lambda: lab.daemon.parts.attempts.record.get_or_empty(UNIT).good)
+        record = lab.daemon.parts.attempts.record.engines[UNIT]
+        ports = (ClosedPort(unit=UNIT, address=WILDCARD, port=8113),)
+        record.good = record.good.model_copy(update={"filtered_ports": ports})
         lab.node.supervisor.request_stop(UNIT)
         await lab.run_until(lambda: lab.state(UNIT) == "stopped")
         host.plan("127.0.0.1")
@@ -78,11 +81,8 @@ async def host(tmp_path, monkeypatch):
         yield host
 
 
-@pytest.mark.parametrize("is_foreseen", [True, False])
-async def test_a_last_good_revision_waits_for_the_filter(host, monkeypatch, is_foreseen):
+async def test_a_last_good_revision_waits_for_the_filter(host):
     lab = host.lab
-    if not is_foreseen:  # as when only the peers' answers halt the change
-        monkeypatch.setattr(lab.daemon.parts.starts, "_predict_fallback", lambda _: None, raising=False)
     host.nft_failure = "nft is not installed"
     lab.node.supervisor.request_start(UNIT)
     await lab.run_until(lambda: lab.backend.pid(UNIT) or "packet filter" in lab.node.view(UNIT).reason)
@@ -101,13 +101,9 @@ async def test_the_table_gets_the_port_of_a_last_good_revision_back(host):
 
 
 async def test_a_filter_that_cannot_be_installed_is_a_problem(host):
-    host.plan(WILDCARD)
     host.nft_failure = "nft is not installed"
     host.lab.node.set_plan(host.lab.node.plan.model_copy(update={"emulated": False}))
     host.lab.node.supervisor.request_start(UNIT)
     port_filter = host.lab.daemon.parts.port_filter
     await host.lab.run_until(lambda: port_filter.failure)
-    assert [problem.code for problem in port_filter.problems()] == [
-        "filter.failed",
-        "filter.engines-on-loopback",
-    ]
+    assert [problem.code for problem in port_filter.problems()] == ["filter.failed"]

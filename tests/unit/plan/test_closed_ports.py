@@ -6,8 +6,7 @@ import pytest
 from kvtierd.cluster.peers.facts import NodeFacts
 from kvtierd.cluster.peers.wire import facts_from_wire, facts_to_wire
 from kvtierd.errors import ClusterError
-from kvtierd.plan.adjustments import Adjustments
-from kvtierd.plan.network.closed_ports import ClosedPort, PortFacts, list_closed_ports, units_behind_filter
+from kvtierd.plan.network.closed_ports import ClosedPort, PortFacts, list_closed_ports
 from kvtierd.plan.network.filter_table import FilterRules, render_table, table_name
 from kvtierd.rollout.revision import planned_revision
 from tests.support.plan_lab import FakeDriver, configured, engine, host, plan
@@ -21,10 +20,10 @@ def cluster(address="10.0.0.1"):
     return {"mode": "static", "master": "a", "peers": peers}
 
 
-def planned(*, driver=None, adjustments=None, **sections):
+def planned(*, driver=None, **sections):
     settings = configured(**{"node": {"name": "a"}, "engine": [engine()], **sections})
     drivers = {"fake": driver or FakeDriver()}
-    return settings, plan(settings, host("a2-8cards"), drivers, adjustments=adjustments or Adjustments())
+    return settings, plan(settings, host("a2-8cards"), drivers)
 
 
 def engine_ports(settings, node_plan):
@@ -44,9 +43,8 @@ def test_all_ports_of_the_metaservice_and_the_endpoint_are_closed():
         ({"gateway": {}}, []),
         ({"gateway": KEY}, [("127.0.0.1", 8113, True)]),
         ({"gateway": KEY, "engine": [engine(host="0.0.0.0")]}, [("0.0.0.0", 8113, True)]),
-        ({"gateway": {}, "cluster": cluster()}, [("0.0.0.0", 8113, False)]),
-        ({"gateway": {}, "cluster": cluster("fd00::1")}, [("::", 8113, False)]),
-        ({"gateway": KEY, "cluster": cluster()}, [("0.0.0.0", 8113, True)]),
+        ({"gateway": {}, "cluster": cluster()}, [("::", 8113, False)]),
+        ({"gateway": KEY, "cluster": cluster()}, [("::", 8113, True)]),
         ({"gateway": {}, "cluster": cluster(), "engine": [engine(host="0.0.0.0")]}, []),
         ({"gateway": {}, "cluster": cluster(), "engine": [engine(host="127.0.0.1")]}, []),
         ({"gateway": {"nodes": ["a"]}, "cluster": cluster()}, []),
@@ -54,35 +52,63 @@ def test_all_ports_of_the_metaservice_and_the_endpoint_are_closed():
         ({"cluster": cluster()}, []),
     ],
 )
-def test_an_engine_is_closed_behind_a_key_or_when_kvtierd_takes_it_off_loopback(sections, expected):
+def test_an_engine_is_closed_behind_a_key_or_a_door_and_keeps_its_host(sections, expected):
     driver = FakeDriver()
     settings, node_plan = planned(driver=driver, **sections)
     assert engine_ports(settings, node_plan) == expected
-    if not expected:
-        assert driver.contexts[-1].host == settings.engine[0].host
+    assert driver.contexts[-1].host == settings.engine[0].host
 
 
-def test_ranks_and_the_bootstrap_port_are_closed_with_their_engine():
-    driver = FakeDriver(rank_ports={0: 8113, 1: 8114}, bootstrap_port=8998, extra_ports={"KV": 9000})
-    ports = engine_ports(*planned(driver=driver, gateway=KEY, cluster=cluster()))
-    assert [port for _, port, _ in ports] == [8113, 8114, 8998]
+def test_ranks_and_the_ports_of_handovers_are_closed_with_their_engine():
+    driver = FakeDriver(rank_ports={0: 8113, 1: 8114}, bootstrap_port=8998, handover_ports=(9000, 9001, 9002))
+    engines = [engine(role="prefill", nodes=["a"]), engine(name="d", role="decode", nodes=["b"])]
+    ports = list_closed_ports(*planned(driver=driver, gateway={}, cluster=cluster(), engine=engines))
+    assert [(list(port.numbers), port.is_for_handovers) for port in ports if port.unit == ENGINE] == [
+        ([8113], False),
+        ([8114], False),
+        ([8998], True),
+        ([9000, 9001, 9002], True),
+    ]
 
 
-def test_a_part_without_http_stays_on_loopback():
-    driver = FakeDriver(serves_http=False)
-    settings, node_plan = planned(driver=driver, gateway=KEY, cluster=cluster())
-    assert driver.contexts[-1].host == "127.0.0.1"
-    assert engine_ports(settings, node_plan) == []
-
-
-def test_without_the_filter_an_engine_stays_on_loopback():
-    settings, node_plan = planned(gateway={}, cluster=cluster(), adjustments=Adjustments(lacks_filter=True))
-    assert not units_behind_filter(settings, node_plan)
-    assert node_plan.gateway.workers[ENGINE].local_only
+def test_an_engine_behind_a_door_is_listed_at_its_nodes_address():
     _, node_plan = planned(gateway={}, cluster=cluster())
-    assert units_behind_filter(settings, node_plan) == {ENGINE}
-    assert node_plan.gateway.workers[ENGINE].url == "http://10.0.0.1:8113"
+    worker = node_plan.gateway.workers[ENGINE]
+    assert (worker.url, worker.on_loopback) == ("http://10.0.0.1:8113", True)
     assert node_plan.unit(ENGINE).talk.base_url == "http://127.0.0.1:8113"
+
+
+@pytest.mark.parametrize(
+    ("sections", "port"),
+    [
+        ({"gateway": {}, "cluster": cluster()}, 5502),
+        ({"gateway": {"door_port": 7000, "nodes": ["b"]}, "cluster": cluster()}, 7000),
+        ({"gateway": {}, "cluster": cluster(), "engine": [engine(port=5502)]}, 5503),
+        ({"gateway": {}, "cluster": cluster(), "engine": []}, 5502),
+        ({"gateway": {"nodes": ["b"]}, "cluster": cluster(), "engine": []}, None),
+        ({"gateway": {"nodes": ["a"]}, "cluster": cluster()}, None),
+        ({"gateway": {}}, None),
+        ({"cluster": cluster()}, None),
+    ],
+)
+def test_a_node_has_a_door_if_another_nodes_gateway_may_want_its_engines_or_choices(sections, port):
+    _, node_plan = planned(**sections)
+    door = node_plan.unit("kvtier-door-main")
+    assert (door and door.ports[0], node_plan.refusals) == (port, ())
+
+
+@pytest.mark.parametrize(
+    ("unit", "is_for_handovers", "admitted"),
+    [("kvtier-meta-main", False, "bcd"), (ENGINE, True, "bd"), (ENGINE, False, "d")],
+)
+def test_a_peers_address_opens_the_pool_and_handovers_but_no_engine(unit, is_for_handovers, admitted):
+    addresses = {"b": ["10.0.0.2"], "c": ["10.0.0.4"], "d": ["10.0.0.6"]}
+    port = ClosedPort(unit=unit, address="::", port=8113, is_for_handovers=is_for_handovers)
+    rules = FilterRules(
+        ports=[port], uids=[0], peer_addresses=addresses, idle_peers=["c"], direct_peers=["d"]
+    )
+    commands = render_table("kvtierd", rules).commands
+    assert "".join(name for name, (address,) in addresses.items() if address in commands) == admitted
 
 
 @pytest.mark.parametrize(

@@ -66,7 +66,7 @@ from kvtierd_sglang.storage import (
     metaservice_file,
     storage_json,
 )
-from kvtierd_sglang.transfer import transfer_env
+from kvtierd_sglang.transfer import STORE_PORT, STORE_PURPOSE, transfer_env
 
 _BOOTSTRAP_PORT: Final = 8998
 _BOOTSTRAP_PURPOSE: Final = "meeting point of prefill and decode"
@@ -191,6 +191,7 @@ class SglangDriver:
             patches=tuple(patches),
             extra_ports=ports,
             bootstrap_port=ports.get(_BOOTSTRAP_PURPOSE),
+            handover_ports=(STORE_PORT,) if STORE_PURPOSE in ports else (),
             handover="" if context.role == "both" else "bootstrap",
             serves_http=serves_http,
             clients=ranks_here if has_pool else 0,

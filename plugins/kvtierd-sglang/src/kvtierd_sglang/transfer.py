@@ -8,6 +8,7 @@ from kvtierd.plugin_api import EngineContext, PrefillEngine, Remarks
 from kvtierd_sglang.flags import SglangOptions
 
 STORE_URL: Final = "ASCEND_MF_STORE_URL"
+STORE_PURPOSE: Final = "store of prefill and decode"
 STORE_PORT: Final = 24667
 
 
@@ -40,6 +41,6 @@ def transfer_env(
         )
         return env
     if (first.name, first.node) == (context.name, context.node):
-        ports["store of prefill and decode"] = STORE_PORT
+        ports[STORE_PURPOSE] = STORE_PORT
     host = f"[{first.address}]" if ":" in first.address else first.address
     return env | {STORE_URL: first.env.get(STORE_URL, f"tcp://{host}:{STORE_PORT}")}

@@ -46,7 +46,7 @@ from kvtierd_vllm.known_failures import (
     find_stage_failure,
 )
 from kvtierd_vllm.kv_inputs import ascend_kv_inputs, with_identity
-from kvtierd_vllm.kv_port import KV_PORT_PURPOSE, count_ports_of_lower_ranks
+from kvtierd_vllm.kv_port import KV_PORT_PURPOSE, count_ports_of_lower_ranks, list_handover_ports
 from kvtierd_vllm.model_path import KEEP_PATH_KEY, args_for_linked_model, find_link_obstacle, note_kept_path
 from kvtierd_vllm.model_support import HYBRID_MANAGER_OFF, judge_engine, needs_hybrid_manager
 from kvtierd_vllm.patch_plan import (
@@ -207,6 +207,9 @@ class VllmAscendDriver(VllmServer):
             files=tuple(files),
             extra_ports=ports,
             handover=handover(context, options),
+            handover_ports=list_handover_ports(context, args_by_name, ports[KV_PORT_PURPOSE])
+            if KV_PORT_PURPOSE in ports
+            else (),
             serves_http=not placement.headless,
             rank_ports=list_rank_ports(context),
             rank_of=identify_whole_engine(args_by_name),

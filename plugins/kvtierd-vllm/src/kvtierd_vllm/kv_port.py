@@ -13,13 +13,14 @@ from typing import Any, Final
 
 from kvtierd.plugin_api import EngineContext, Remarks
 from kvtierd_vllm.arguments import read_count, with_canonical_names
-from kvtierd_vllm.hosts import WORKER_OPTIONS
+from kvtierd_vllm.hosts import RANK_OPTION, SIZE_OPTION, WORKER_OPTIONS
 
 KV_PORT_PURPOSE: Final = (
     "KV transfer between prefill and decode"  # stored plans have the port under these words
 )
 _FIRST_RANDOM_PORT: Final = 20000
 _RANDOM_PORTS_PER_DIE: Final = 1000
+_LAST_PORT: Final = 65535
 _PORTS_PER_ENGINE: Final = 100
 _FIRST_MULTI_HOST_PORT: Final = 20001
 
@@ -51,6 +52,15 @@ def count_ports_of_lower_ranks(args_by_name: Mapping[str, Any]) -> int:
     """Returns how far above ``kv_port`` an engine that is one data-parallel rank begins. Each worker takes a port."""
     rank = read_count(args_by_name, "data-parallel-rank", Remarks(), default=0, minimum=0)
     return rank * math.prod(read_count(args_by_name, name, Remarks()) for name in WORKER_OPTIONS)
+
+
+def list_handover_ports(
+    context: EngineContext, args_by_name: Mapping[str, Any], first: int
+) -> tuple[int, ...]:
+    """Returns the ports of all its workers, on whichever host those run."""
+    names = WORKER_OPTIONS if RANK_OPTION in args_by_name else (*WORKER_OPTIONS, SIZE_OPTION)
+    workers = math.prod(read_count(args_by_name, name, Remarks()) for name in names)
+    return tuple(range(first, min(first + max(workers, len(context.devices)), _LAST_PORT + 1)))
 
 
 def note_random_port(context: EngineContext, port: int, remarks: Remarks) -> None:

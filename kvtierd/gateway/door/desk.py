@@ -1,0 +1,87 @@
+"""Chooses for all gateways that ask here. A gateway's places end with its connection."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from kvtierd.gateway.relay.choice import MAX_CACHE_TOKENS, Blocks, Chooser, Lane, Policy, Ticket
+from kvtierd.gateway.relay.choice_link import (
+    ChoiceLink,
+    ChoiceMessage,
+    FirstToken,
+    KnownLanes,
+    LaneChosen,
+    LaneFacts,
+    PlaceRequest,
+    RequestEnded,
+)
+
+MAX_MISSED_PINGS: Final = 10  # by then a gateway's own daemon takes it for hung
+
+
+class Desk:
+    """One chooser, and the lanes that any of the gateways knows."""
+
+    def __init__(self, policy: Policy) -> None:
+        self.chooser = Chooser(policy)
+        self.askers: set[Asker] = set()
+        self._lanes: dict[str, Lane] = {}
+
+    def find_lanes(self, all_facts: list[LaneFacts]) -> list[Lane]:
+        lanes = []
+        for facts in all_facts:
+            lane = self._lanes.get(facts.name) or Lane(facts.name)
+            lane.l1.capacity_tokens = min(facts.l1_tokens, MAX_CACHE_TOKENS)
+            lane.hit_unit_tokens = facts.hit_unit_tokens
+            lane.has_pool = facts.has_pool
+            lane.only_decodes = facts.only_decodes
+            lanes.append(lane)
+        return lanes
+
+    def follow_askers(self) -> None:
+        """Keeps only their lanes. An asker that leaves changes nothing, since it mostly comes back."""
+        self._lanes = {lane.name: lane for asker in self.askers for lane in asker.lanes}
+        self.chooser.size_pool(self._lanes.values())
+
+
+class Asker(ChoiceLink):
+    """The door's end of one gateway's connection."""
+
+    def __init__(self, desk: Desk) -> None:
+        super().__init__(MAX_MISSED_PINGS)
+        self.lanes: list[Lane] = []
+        self._desk = desk
+        self._tickets: dict[int, Ticket] = {}
+
+    def take(self, message: ChoiceMessage) -> None:
+        if isinstance(message, PlaceRequest):
+            self._place(message)
+        elif isinstance(message, FirstToken) and message.request in self._tickets:
+            self._tickets[message.request].on_first_token()
+        elif isinstance(message, RequestEnded):
+            self._close(message.request)
+        elif isinstance(message, KnownLanes):
+            self.lanes = self._desk.find_lanes(message.lanes)
+            self._desk.follow_askers()
+
+    def _place(self, question: PlaceRequest) -> None:
+        self._close(question.request)
+        lanes = [self.lanes[index] for index in question.lanes]
+        blocks = Blocks(question.hashes, question.ends, question.tokens)
+        ticket = self._tickets[question.request] = self._desk.chooser.place(lanes, blocks, question.session)
+        if len(lanes) > 1:
+            self.send_now(LaneChosen(question.request, lanes.index(ticket.lane)))
+
+    def _close(self, request: int) -> None:
+        if (ticket := self._tickets.pop(request, None)) is not None:
+            ticket.close()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._desk.askers.add(self)
+        super().connection_made(transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._desk.askers.discard(self)
+        for request in list(self._tickets):
+            self._close(request)
