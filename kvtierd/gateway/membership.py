@@ -580,8 +580,10 @@ class GatewayMembership:
         if not names or self.local.door.describe() is None:
             return []
         return [
-            f"the gateway on {join_names(names)} does not come through the door, so prompts and engines' keys cross the"
-            " network in plain; after an upgrade, kvtierctl restart gateway there ends that"
+            (
+                f"the gateway on {join_names(names)} does not come through the door, so prompts and engines' keys cross the"
+                " network in plain; after an upgrade, kvtierctl restart gateway there ends that"
+            )
         ]
 
     def _note_stopped_gateway(self) -> list[str]:

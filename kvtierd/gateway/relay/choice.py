@@ -25,13 +25,13 @@ BLOCK_BYTES: Final = 2048
 FIRST_BLOCK_ENDS: Final = (256, 512, 1024)  # in each part of a prompt, so that short ones are recognised too
 
 LOAD_COST: Final = 0.1  # of a token that comes from the pool or from prefill
-WASTE_WEIGHT: Final = 9  # work that another lane would not have also delays all later requests
+WASTE_WEIGHT: Final = 12  # work that another lane would not have also delays all later requests
 OVERFLOW_COST: Final = (
     0.25  # of a token beyond L1; requests share prefixes, and those that wait are backlog too
 )
 # Without a pool, of a token that a lane has lately stored beyond the others. Sessions that begin with the same tools
 # would otherwise crowd into one L1, and push each other out as they grow.
-INTAKE_COST: Final = 0.2
+INTAKE_COST: Final = 0.3
 RENEWED_SHARE: Final = 0.05  # of each prompt, which counts as stored anew: its session keeps that room
 REQUEST_TOKENS: Final = 256  # what a request costs even with a full hit, so that equal ones spread
 DECODE_REQUEST_TOKENS: Final = 4000  # a request slows each step of decode as much as these tokens of context
