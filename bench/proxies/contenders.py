@@ -68,6 +68,8 @@ http {{
 class Contender:
     port: int
     processes: Sequence[psutil.Process]
+    directory: Path = Path()
+    metrics_port: int = 0
 
     def cpu_seconds(self) -> float:
         return sum(cpu_seconds(process.pid) for process in self.processes)
@@ -107,7 +109,7 @@ class Contenders(contextlib.ExitStack):
             is_starting = process.poll() is None and time.monotonic() < deadline_seconds
             assert is_starting, f"{name} passes on no chat:\n{(directory / 'log').read_text()}"
             await asyncio.sleep(0.2)
-        return Contender(port, [process, *process.children(recursive=True)])
+        return Contender(port, [process, *process.children(recursive=True)], directory, metrics_port)
 
     @functools.cached_property
     def _release_python(self) -> str:

@@ -1,4 +1,4 @@
-"""Runs the real gateway and that of 0.7.0 at the same time, each before simulated engines of its own, in real time."""
+"""Runs the real gateway, four of them with a chooser, and that of 0.7.0 at once, each before simulated engines of its own, in real time."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ import uvloop
 
 from bench.proxies.contenders import OURS, RELEASE, Contenders
 from bench.proxies.wire import Client, EngineConnection, encode_chat, in_time, serve_engine
+from bench.proxies.with_doors import start_door, use_door
 from bench.report import Row, report_and_exit
 from bench.routing.engines import L1_TOKENS, POOL_TOKENS_PER_ENGINE, Pool, SimulatedEngine
 from bench.routing.rules import RULES
@@ -25,6 +26,8 @@ from bench.routing.traffic import Traffic, Turn, generate, read_mooncake
 from kvtierd.gateway.relay.choice import TOKEN_BYTES
 
 MAX_TTFT_RATIO: Final = 0.4
+FOUR: Final = "four gateways"
+MAX_TTFT_RATIO_OF_FOUR: Final = 1.15
 SETTLE_SECONDS: Final = 3.0  # for the gateways to find all engines
 LAST_TOKEN_SECONDS: Final = 300.0
 _NUMBER: Final = re.compile(rb'"seed":\s*(\d+)')
@@ -83,6 +86,15 @@ async def time_first_token(port: int, body: bytes, clients: contextlib.ExitStack
     return client.ttft_seconds
 
 
+async def start_four(contenders: Contenders, engine_ports: Sequence[int]) -> list[int]:
+    """Returns the ports of gateways that have one door, as their chooser and as the way to the engines."""
+    door, _ = await start_door(contenders, engine_ports)
+    gateways = [await contenders.start(OURS, engine_ports) for _ in range(4)]
+    for gateway in gateways:
+        await use_door(gateway, door)
+    return [gateway.port for gateway in gateways]
+
+
 async def play(traffic: Traffic, setup: Setup) -> dict[str, list[float]]:
     """Returns each gateway's TTFTs in seconds, without those of the warm-up."""
     loop = asyncio.get_running_loop()
@@ -93,7 +105,11 @@ async def play(traffic: Traffic, setup: Setup) -> dict[str, list[float]]:
         ports = {}
         for name in (OURS, RELEASE):
             engine_ports = await serve_engines(turns, traffic.block_tokens, setup.engines)
-            ports[name] = (await contenders.start(name, engine_ports)).port
+            ports[name] = [(await contenders.start(name, engine_ports)).port]
+        ports[FOUR] = await start_four(
+            contenders, await serve_engines(turns, traffic.block_tokens, setup.engines)
+        )
+        rng = random.Random(1)
         print(f"The requests begin within {max(starts_seconds):.0f} s.", flush=True)
         zero_seconds = loop.time() + SETTLE_SECONDS
         counted: dict[str, list[asyncio.Task[float]]] = {name: [] for name in ports}
@@ -101,8 +117,8 @@ async def play(traffic: Traffic, setup: Setup) -> dict[str, list[float]]:
             for number in sorted(range(len(turns)), key=starts_seconds.__getitem__):
                 body = make_body(number, turns[number], traffic.block_tokens)
                 await asyncio.sleep(zero_seconds + starts_seconds[number] - loop.time())
-                for name, port in ports.items():
-                    request = requests.create_task(time_first_token(port, body, contenders))
+                for name, choices in ports.items():
+                    request = requests.create_task(time_first_token(rng.choice(choices), body, contenders))
                     if starts_seconds[number] > warm_up_seconds:
                         counted[name].append(request)
     return {name: [request.result() for request in each] for name, each in counted.items()}
@@ -115,15 +131,18 @@ def live_rows(traffic: Traffic, setup: Setup) -> list[Row]:
         means_seconds[name] = statistics.fmean(ttfts_seconds)
         p95_seconds = statistics.quantiles(ttfts_seconds, n=20)[-1]
         rows.append(Row(f"{name}, TTFT", f"mean {means_seconds[name]:.2f} s, p95 {p95_seconds:.1f} s"))
+        if name not in RULES:
+            continue
         model = simulate(traffic, RULES[name], setup)
         rows.append(
             Row("  simulated", f"mean {model.mean_ttft_seconds:.2f} s, p95 {model.p95_ttft_seconds:.1f} s")
         )
-    ratio = means_seconds[OURS] / means_seconds[RELEASE]
-    guard = Row(
-        f"mean TTFT beside {RELEASE}", f"{ratio:.2f} x", f"<= {MAX_TTFT_RATIO:g} x", ratio <= MAX_TTFT_RATIO
-    )
-    return [*rows, guard]
+    for name, other, bound in ((OURS, RELEASE, MAX_TTFT_RATIO), (FOUR, OURS, MAX_TTFT_RATIO_OF_FOUR)):
+        ratio = means_seconds[name] / means_seconds[other]
+        rows.append(
+            Row(f"mean TTFT, {name} beside {other}", f"{ratio:.2f} x", f"<= {bound:g} x", ratio <= bound)
+        )
+    return rows
 
 
 def main() -> None:

@@ -12,8 +12,8 @@ from tests.support.waiting import wait_until
 class MixedCluster(Cluster):
     """Nodes a, b, ..., each with an interpreter of its own, in which a release can be installed as a package is."""
 
-    def __init__(self, directory, *settings, count=2, mode=STATIC):
-        super().__init__(count, mode, *settings)
+    def __init__(self, directory, *settings, count=2, mode=STATIC, **options):
+        super().__init__(count, mode, *settings, **options)
         self._directory = directory
         self._sources = {"checkout": CHECKOUT}
 

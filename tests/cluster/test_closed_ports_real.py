@@ -51,6 +51,8 @@ def name_ports(node):
         int(settings["observe"]["exporter"].rpartition(":")[2]): "status page",
         5500: "peers",
         5501: "endpoint for peers",
+        5502: "door",
+        5503: "door's health",
     }
 
 
@@ -101,11 +103,18 @@ def test_strangers_reach_only_the_ports_that_ask_for_a_key_or_hold_no_secret(net
         foreign = nft(network.enter(1), "list", "table", "inet", "theirs")
         wait_served(lab)
         a, b = lab.nodes.values()
-        from_outside = {"gateway", "peers", "endpoint for peers"}
+        from_outside = {"gateway", "peers", "endpoint for peers", "door"}
         for node, peer in ((a, b), (b, a)):
             reached = scan(network, node, peer)
             assert reached["host"] == reached["peer's account"] == from_outside
-            assert reached["account"] == {"gateway", "gateway's metrics", "status page", "peers"}
+            assert reached["account"] == {
+                "gateway",
+                "gateway's metrics",
+                "status page",
+                "peers",
+                "door",
+                "door's health",
+            }
             assert gateway_status(node, {}) == 401
             assert gateway_status(node, {"Authorization": f"Bearer {KEY}"}) == 200
             assert reaches(network, node.number, 0, "127.0.0.1", node.engine_port)
@@ -118,8 +127,7 @@ def test_strangers_reach_only_the_ports_that_ask_for_a_key_or_hold_no_secret(net
         nft(network.enter(1), "flush", "ruleset")
         reached = scan(network, a, b)
         assert {"engine", "meta.port", "meta.backend_port", "meta.metrics_port"} <= reached["account"]
-        assert "engine" in reached["host"]
-        assert "engine" not in reached["peer's account"]
+        assert "engine" not in reached["host"] | reached["peer's account"]
 
         def is_closed():
             return not reaches(network, 1, NOBODY, "127.0.0.1", a.ports["metrics_port"])
@@ -152,7 +160,7 @@ def test_strangers_reach_only_the_ports_that_ask_for_a_key_or_hold_no_secret(net
         assert "engine" not in scan(network, b, a)["host"]
 
 
-def test_without_the_filter_an_engine_stays_on_loopback_and_status_says_so(network, tmp_path, monkeypatch):
+def test_without_the_filter_the_door_serves_but_opens_no_plain_port(network, tmp_path, monkeypatch):
     broken = tmp_path / "broken"
     broken.touch()
     wrapper = tmp_path / "nft"
@@ -161,29 +169,19 @@ def test_without_the_filter_an_engine_stays_on_loopback_and_status_says_so(netwo
     )
     wrapper.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
-    with Cluster(2, STATIC, {"gateway": {"nodes": ["a"]}}, hosts=network) as lab:
+    settings = {"gateway": {"nodes": ["a"]}, "engine": {"ref": {"allow_from": [network.address(STRANGER)]}}}
+    with Cluster(2, STATIC, settings, hosts=network) as lab:
         a, b = lab.nodes.values()
-        wait_until(lambda: (unit := b.unit("engine-ref")) and unit.state == "ready", 90, lab.told)
-        assert ("127.0.0.1", b.engine_port) in list_listeners(network.enter(2))
-        assert any("starts ref on loopback" in problem for problem in b.status().problems)
+        wait_until(lambda: a.unit("gateway-main"), 60, lab.told)
+        wait_for_workers(a, 2, 120)
+        assert "filter.engines-on-loopback" in {problem.code for problem in b.status().problem_records}
         assert any("nft: no module" in note for note in b.status().notes)
+        is_reached = functools.partial(reaches, network, STRANGER, 0, network.address(2), b.engine_port)
+        assert not is_reached()
 
         broken.unlink()
-        wait_until(lambda: b.unit("engine-ref").stale, PATIENCE_SECONDS, lab.told)
-        kvtierctl(b, "apply")
-        wait_for_workers(a, 2)
-        # Without a key it is open to this host and to the peers, and to no other host.
+        wait_until(is_reached, 60, lab.told)
+        # Without a key it is open to the accounts of its host, but not to a peer.
         assert reaches(network, 2, NOBODY, "127.0.0.1", b.engine_port)
-        assert reaches(network, 1, NOBODY, network.address(2), b.engine_port)
-        assert not reaches(network, STRANGER, 0, network.address(2), b.engine_port)
-        assert ("127.0.0.1", a.engine_port) in list_listeners(network.enter(1))  # no other node has a gateway
-
-        # A reload leaves the engine where it listens, so it must stay closed there.
-        b.configure({"gateway": {"nodes": ["b"]}})
-        kvtierctl(b, "reload")
-        b.stop_daemon()
-        nft(network.enter(2), "flush", "ruleset")
-        b.start_daemon()
-        wait_until(lambda: tables(network, b), PATIENCE_SECONDS)
-        assert ("0.0.0.0", b.engine_port) in list_listeners(network.enter(2))
-        assert not reaches(network, STRANGER, 0, network.address(2), b.engine_port)
+        assert not reaches(network, 1, 0, network.address(2), b.engine_port)
+        assert a.unit("door-main") is None  # no other node has a gateway

@@ -262,7 +262,7 @@ class Cluster:
             return len(masters) == 1 and all(
                 s.tier_state == "joinable"
                 and not [t for t in s.problems if not _of_the_missing(t)]
-                and sum(u.kind != "gateway" for u in s.units) == 4
+                and sum(u.kind not in {"gateway", "door"} for u in s.units) == 4
                 and all(u.state in {"ready", "stopped"} for u in s.units)
                 and all(u.hit_proof.verdict != "running" for u in s.units)
                 and p is not None

@@ -62,7 +62,7 @@ class Door:
         await self._forwards.wait_briefly()
         listeners = [
             await asyncio.get_running_loop().create_server(
-                lambda: _Threshold(self),
+                self._greet,
                 sock=door_socket,
                 ssl=self._tls,
                 ssl_handshake_timeout=HANDSHAKE_SECONDS,
@@ -77,9 +77,12 @@ class Door:
         await self._wait_for_callers(tenure)
         following.cancel()
 
+    def _greet(self) -> _Threshold:
+        self._follow_roster()  # the handshake needs a new caller's certificate
+        return _Threshold(self)
+
     def admit(self, transport: asyncio.Transport) -> None:
         """Takes a connection whose handshake is over."""
-        self._follow_roster()
         tls = transport.get_extra_info("ssl_object")
         certificate = base64.b64encode(tls.getpeercert(binary_form=True)).decode()
         asks_for_choices = tls.selected_alpn_protocol() == doors.CHOICES
