@@ -1,4 +1,4 @@
-"""Runs the real gateway, four of them with a chooser, and that of 0.7.0 at once, each before simulated engines of its own, in real time."""
+"""Runs the real gateway, four of them with a chooser, and that of 0.7.0 before simulated engines, in real time."""
 
 from __future__ import annotations
 

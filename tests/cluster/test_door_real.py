@@ -29,7 +29,9 @@ pytestmark = [pytest.mark.real, pytest.mark.root, pytest.mark.timeout(900)]
 
 DOOR_PORT = 5502
 STRANGER, CONTAINER = 3, 4  # the first is also the CA's host
-FIREWALL = f"table inet theirs {{ chain input {{ type filter hook input priority 0; iifname eth0 tcp dport {DOOR_PORT} drop; }}; }}"
+FIREWALL = (
+    "table inet theirs { chain in { type filter hook input priority 0; iifname eth0 tcp dport 5502 drop; }; }"
+)
 
 
 @pytest.fixture
@@ -243,7 +245,7 @@ def test_an_upgrade_cuts_off_no_client_and_then_a_stranger_finds_nothing(network
             serve_on()
 
             # A gateway of 0.7.0 reaches an engine that has moved to loopback.
-            kvtierctl(b, "apply", "--wait", "--window", "0")
+            kvtierctl(b, "restart", "engine-ref")
             assert engine_address(network, b) == {"127.0.0.1", network.address(b.number)}
             serve_on()
             assert has_direct_way(a)
