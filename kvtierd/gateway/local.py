@@ -91,7 +91,7 @@ class LocalGateway:
         further_ranks: How many of the gateway's own workers were then the second or a later rank of an engine.
     """
 
-    def __init__(self, node: Node, is_port_closed: Callable[[int], bool]) -> None:
+    def __init__(self, node: Node, is_port_closed: Callable[[int], bool] = lambda _: False) -> None:
         self._node = node
         self.door = OwnDoor(node, is_port_closed)
         self._peer_doors = PeerDoors()

@@ -44,6 +44,7 @@ def test_the_table_of_ports_has_every_port_with_its_default(tmp_path):
         "[meta] backend_config_store_port": by_purpose["config store behind the endpoint"],
         "[meta] metrics_port": by_purpose["MetaService HTTP"],
         "[gateway] metrics_port": by_purpose["metrics"],
+        "[gateway] door_port": by_purpose["other nodes' gateways"],
         "[[engine]] port": [drivers[name].default_port for name in ("vllm-ascend", "sglang")],
     }
     defaults["[observe] exporter"] = [int(settings.observe.exporter.rpartition(":")[2])]

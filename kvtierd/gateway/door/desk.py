@@ -25,7 +25,7 @@ class Desk:
 
     def __init__(self, policy: Policy) -> None:
         self.chooser = Chooser(policy)
-        self.askers: set[Asker] = set()
+        self.askers: set[GatewayLink] = set()
         self._lanes: dict[str, Lane] = {}
 
     def find_lanes(self, all_facts: list[LaneFacts]) -> list[Lane]:
@@ -45,7 +45,7 @@ class Desk:
         self.chooser.size_pool(self._lanes.values())
 
 
-class Asker(ChoiceLink):
+class GatewayLink(ChoiceLink):
     """The door's end of one gateway's connection."""
 
     def __init__(self, desk: Desk) -> None:

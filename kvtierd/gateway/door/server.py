@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 
-from kvtierd.gateway.door.desk import Asker, Desk
+from kvtierd.gateway.door.desk import GatewayLink, Desk
 from kvtierd.gateway.door.forwards import Forwards
 from kvtierd.gateway.door.passage import Hall, Passage
 from kvtierd.gateway.door.roster import ROSTER_FILE, DoorRoster
@@ -28,7 +28,7 @@ MIN_BUFFER_BYTES: Final = 1024**3  # for the requests of all gateways together
 
 class _Visit(NamedTuple):
     certificate: str
-    protocol: Passage | Asker
+    protocol: Passage | GatewayLink
 
 
 class Door:
@@ -90,7 +90,7 @@ class Door:
             transport.abort()
             return
         notice_silence(transport)
-        protocol = Asker(self._desk) if asks_for_choices else Passage(self._hall)
+        protocol = GatewayLink(self._desk) if asks_for_choices else Passage(self._hall)
         self._visits[transport] = _Visit(certificate, protocol)
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
@@ -123,7 +123,7 @@ class Door:
         callers = set(self._roster.content.callers)
         idle_limit_seconds = time.monotonic() - 2 * doors.IDLE_SECONDS
         for transport, (certificate, protocol) in list(self._visits.items()):
-            if isinstance(protocol, Asker):
+            if isinstance(protocol, GatewayLink):
                 is_over = self._hall.is_retired  # all must ask the same door
             else:
                 is_over = (protocol.idle_since_seconds or float("inf")) < idle_limit_seconds

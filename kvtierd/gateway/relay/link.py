@@ -29,6 +29,8 @@ _SOCKET_OPTIONS: Final = (
     (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _PROBE_SECONDS),
     (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * SILENT_SECONDS),
 )
+# The door decrypts one piece while the next is encrypted. The loop sends at once only what exceeds 64 KiB.
+_TLS_PIECE_BYTES: Final = 80 * 1024
 _FRAMING_HEADERS: Final = frozenset({"content-length", "transfer-encoding"})
 
 
@@ -68,7 +70,13 @@ class EngineLink(asyncio.Protocol):
         self.status = 0
         self.headers = []
         self.is_complete = self.has_ended = self.keeps_alive = self.is_reusable = False
-        self._transport.writelines((head, *body))
+        if self._owner.way.door is None or sum(map(len, body)) <= _TLS_PIECE_BYTES:
+            self._transport.writelines((head, *body))
+            return
+        self._transport.write(head)
+        for part in map(memoryview, body):
+            for start in range(0, len(part), _TLS_PIECE_BYTES):
+                self._transport.write(part[start : start + _TLS_PIECE_BYTES])
 
     def find_header(self, lowercase_name: str) -> str:
         for name, value in self.headers:

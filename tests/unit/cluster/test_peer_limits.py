@@ -41,7 +41,7 @@ def list_texts(value):
     if isinstance(value, str):
         return [value]
     if hasattr(value, "ListFields"):
-        parts = [part for field, part in value.ListFields() if field.name != "api_key"]
+        parts = [part for field, part in value.ListFields() if field.name not in {"api_key", "certificate"}]
     elif hasattr(value, "items"):
         parts = [*value, *value.values()]
     else:
@@ -119,4 +119,5 @@ def test_every_fact_has_its_field_in_the_protocol():
     assert list_lost_fields(WorkerReport, pb.ReportWorkersRequest.DESCRIPTOR) == ["EngineEntry.worker"]
     # The receiver knows these, or must not learn them.
     known = ["Attempt.node", "Attempt.hidden_keys", "ClosedPort.to_accounts", "ClosedPort.to_hosts"]
+    known.append("ClosedPort.is_for_handovers")
     assert list_lost_fields(NodeFacts, pb.NodeFacts.DESCRIPTOR) == known

@@ -44,7 +44,7 @@ def lab(tmp_path):
 
 
 async def test_every_other_call_is_refused(lab):
-    allowed = {"Status", "Why", "Engines", "ControlUnit", "StopAll", "Switchover"}
+    allowed = {"Status", "Why", "Engines", "PromptCounts", "ControlUnit", "StopAll", "Switchover"}
     for rpc in set(SERVICE.methods_by_name) - allowed:
         with raises_code(KvtierError, "cluster.not-forwarded"):
             await lab.verbs.answer_peer("b", ForwardedCall(rpc, b""))

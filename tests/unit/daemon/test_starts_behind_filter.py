@@ -70,12 +70,12 @@ async def host(tmp_path, monkeypatch):
         lab = host.lab
         host.plan(WILDCARD)
         await lab.run_until(lambda: lab.daemon.parts.attempts.record.get_or_empty(UNIT).good)
-        record = lab.daemon.parts.attempts.record.engines[UNIT]
-        ports = (ClosedPort(unit=UNIT, address=WILDCARD, port=8113),)
-        record.good = record.good.model_copy(update={"filtered_ports": ports})
         lab.node.supervisor.request_stop(UNIT)
         await lab.run_until(lambda: lab.state(UNIT) == "stopped")
         host.plan("127.0.0.1")
+        record = lab.daemon.parts.attempts.record.engines[UNIT]
+        ports = (ClosedPort(unit=UNIT, address=WILDCARD, port=8113),)
+        record.good = record.good.model_copy(update={"filtered_ports": ports})
         await lab.daemon.parts.port_filter.update()
         monkeypatch.setattr(starts, "why_start_keeps_revision", lambda *_, **__: "the change is halted")
         yield host

@@ -198,7 +198,7 @@ def test_a_log_that_takes_nothing_holds_no_request_up(monkeypatch):
     for _ in range(2000):
         log.add(request_log.LogEntry("x" * 100, CHAT, ending=SERVED))
 
-    metrics = log.render_metrics(0, ()).decode()
+    metrics = log.render_metrics(0, (), "").decode()
 
     os.close(unread)
     log.close()
