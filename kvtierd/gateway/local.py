@@ -28,7 +28,7 @@ from kvtierd.errors import KvtierError, StateError
 from kvtierd.gateway import direct_way
 from kvtierd.gateway.client import GatewayError, list_workers, remove_worker
 from kvtierd.gateway.driver import RelayDriver
-from kvtierd.gateway.own_door import OwnDoor, local_url, update_file
+from kvtierd.gateway.own_door import OwnDoor, update_file
 from kvtierd.gateway.peer_doors import PeerDoors
 from kvtierd.gateway.placeholders import Placeholders
 from kvtierd.gateway.ranks import count_in_flight_by_engine, split_by_port
@@ -42,6 +42,7 @@ from kvtierd.gateway.workers import (
     WorkerReport,
     choose_workers,
     count_engines,
+    local_url,
 )
 from kvtierd.node.state import Node
 from kvtierd.observe.snapshot import ModelWorkers

@@ -14,11 +14,10 @@ from kvtierd.gateway.door.roster import ROSTER_FILE, DoorRoster
 from kvtierd.gateway.identity import find_certificate, load_or_make_identity
 from kvtierd.gateway.ranks import split_by_port
 from kvtierd.gateway.relay.doors import IDENTITY_FILE, Identity
-from kvtierd.gateway.workers import Caller, DoorReport, WorkerReport
+from kvtierd.gateway.workers import Caller, DoorReport, WorkerReport, local_url
 from kvtierd.node.state import Node
-from kvtierd.plan.gateway import Worker
 from kvtierd.plan.gateways.launch import gateway_directory
-from kvtierd.plan.network.addresses import LOOPBACK, is_loopback, node_address
+from kvtierd.plan.network.addresses import is_loopback, node_address
 from kvtierd.plan.network.closed_ports import admits_other_hosts
 from kvtierd.plan.units import DOOR_ID, engine_id
 
@@ -119,11 +118,6 @@ class OwnDoor:
             if is_direct or entry.unit in for_networks:
                 ports |= {urlsplit(worker.url).port, *worker.rank_ports}
             yield from ((entry.unit, entry.instance, port) for port in sorted(filter(None, ports)))
-
-
-def local_url(worker: Worker) -> str:
-    """Returns where its own host reaches it."""
-    return f"http://{LOOPBACK}:{urlsplit(worker.url).port}" if worker.on_loopback else worker.url
 
 
 def update_file(path: Path, data: bytes, mode: int, user: str | None = None) -> None:

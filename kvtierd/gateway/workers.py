@@ -14,7 +14,7 @@ from typing import Literal, NamedTuple
 from kvtierd.cluster.v1.peers_pb2 import Traffic
 from kvtierd.plan.gateway import Worker
 from kvtierd.plan.gateways.launch import describe_weights_mismatch
-from kvtierd.plan.network.addresses import MAX_PORT, canonical_host
+from kvtierd.plan.network.addresses import LOOPBACK, MAX_PORT, canonical_host
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -171,7 +171,7 @@ def next_engine_entry(
     if view.pid is None or before is None or before.instance != view.instance:
         before = EngineEntry(view.id, view.instance or "")  # nothing carries over from another run
     # A run that was listed keeps its worker, since a new plan does not move it.
-    worker = before.worker or planned
+    worker = _follow_plan(before.worker, planned) if before.worker else planned
     if isinstance(worker, str):
         return EngineEntry(view.id, before.instance, reason=worker, is_headless=is_headless)
     why_unfit = unfit or ("it is being drained" if draining else "")
@@ -185,6 +185,19 @@ def next_engine_entry(
         served_name=worker.served_name,
         role=worker.role,
     )
+
+
+def local_url(worker: Worker) -> str:
+    """Returns where its own host reaches it."""
+    return f"http://{LOOPBACK}:{_host_and_port(worker)[1]}" if worker.on_loopback else worker.url
+
+
+def _follow_plan(running: Worker, planned: Worker | str) -> Worker:
+    """Takes over whether other hosts get the engine, which changes with their gateways and restarts nothing."""
+    if isinstance(planned, str) or local_url(planned) != local_url(running):
+        return running
+    reach = {"url": planned.url, "on_loopback": planned.on_loopback, "local_only": planned.local_only}
+    return running.model_copy(update=reach)
 
 
 def _next_listing(

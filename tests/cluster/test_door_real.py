@@ -308,3 +308,26 @@ def test_without_certificates_doors_outlive_daemons_and_a_silent_chooser_until_t
             kvtierctl(node, "apply")
         wait_until(lambda: read_gateway_metrics(a).count('"} 0.0') >= 2, 60, lambda: read_gateway_metrics(a))
         wait_for_chooser((b, c), network.address(b.number))
+
+
+def test_a_second_gateway_and_a_change_of_the_door_restart_no_engine_and_fail_no_request(network):
+    settings = {"gateway": {"nodes": ["a"], "policy": "round_robin"}, "engine": {"ref": {"port": 8000}}}
+    with Cluster(2, STATIC, settings, {"meta": {"metrics_port": 8001}}, hosts=network) as lab:
+        a, b = lab.nodes.values()
+        wait_until(lambda: a.unit("gateway-main"), 60, lab.told)
+        wait_for_workers(a, 2, 120)
+        engines = [node.pid("engine-ref") for node in (a, b)]
+        with clients_of(a) as load:
+            for change in ({"nodes": ["a", "b"]}, {"policy": "cache_aware"}):
+                lab.configure({"gateway": change})
+                for node in (a, b):
+                    assert "failed requests   none" in kvtierctl(node, "apply", "--wait", "--window", "0")
+                wait_served(lab, 2)
+                load.wait_for_more(6)
+        assert errors(load.answers) == []
+        assert [node.pid("engine-ref") for node in (a, b)] == engines
+        b.configure({"gateway": {"door_port": 6502}})
+        assert "since it closes its port" in kvtierctl(b, "apply", "--wait", "--window", "0")
+        wait_until(lambda: "6502" in (a.directory / "state/gateway/relay.json").read_text(), 30, lab.told)
+        wait_served(lab, 2)
+        print(kvtierctl(b, "status"), kvtierctl(b, "plan"))

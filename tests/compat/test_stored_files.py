@@ -310,9 +310,8 @@ def test_a_lease_that_the_guard_still_enforces(
 def node_of(state: Path) -> Any:
     """As much of a node as these look at."""
     events = SimpleNamespace(report_damaged_file=print)
-    return SimpleNamespace(
-        state_dir=state, events=events, plan=SimpleNamespace(direct=SimpleNamespace(master="b"))
-    )
+    plan = SimpleNamespace(direct=SimpleNamespace(master="b"))
+    return SimpleNamespace(name="demo", settings=Settings(), state_dir=state, events=events, plan=plan)
 
 
 @in_every_whole_sample

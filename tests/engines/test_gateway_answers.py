@@ -502,7 +502,8 @@ def assert_nameless_requests_get_equal_answers(node, cases):
 def assert_equal_answers_over_tls(node, monkeypatch):
     certificate, key = write_server_certificate(node.directory / "tls")
     node.configure({"gateway": {"tls_cert_file": str(certificate), "tls_key_file": str(key)}})
-    kvtierctl(node, "apply", "--retire", "chat", "--wait", "--window", "0")
+    retired = [word for model in ENGINE_OF_MODEL for word in ("--retire", model)]
+    kvtierctl(node, "apply", *retired, "--wait", "--window", "0")
     monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
     monkeypatch.setattr(node, "url", node.url.replace("http://127.0.0.1", "https://localhost"))
     for case in COMMON_CASES.values():

@@ -10,7 +10,7 @@ import time
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 
-from kvtierd.gateway.door.desk import GatewayLink, Desk
+from kvtierd.gateway.door.desk import Desk, GatewayLink
 from kvtierd.gateway.door.forwards import Forwards
 from kvtierd.gateway.door.passage import Hall, Passage
 from kvtierd.gateway.door.roster import ROSTER_FILE, DoorRoster

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import json
 from pathlib import Path
 
@@ -43,8 +44,13 @@ class EngineList:
         has_new_facts = self._facts.refresh()
         if not has_new_workers and not has_new_facts:
             return
-        known = {engine.listing: engine for engine in self.listed}
-        self.listed = [known.get(listing) or self._add(listing) for listing in self._workers.content]
+        # By all but the URL, which changes when the engine's host gets a door. No request must miss it then.
+        known = {dataclasses.replace(engine.listing, url=""): engine for engine in self.listed}
+        self.listed = []
+        for listing in self._workers.content:
+            engine = known.pop(dataclasses.replace(listing, url=""), None) or self._add(listing)
+            engine.listing = listing
+            self.listed.append(engine)
         for engine in self._watches.keys() - self.listed:
             self._watches.pop(engine).cancel()
         facts = self._facts.content
@@ -71,7 +77,7 @@ class EngineList:
             )
         elif listing.url in facts.local_urls:
             engine.follow_way(Way(facts.local_urls[listing.url]))
-        elif listing.url in facts.direct_urls:
+        elif listing.url in facts.direct_urls or not facts.certificate:
             engine.follow_way(Way(listing.url))
         # Otherwise the facts are newer than the list, which is about to lose the engine. It keeps its way until then.
 

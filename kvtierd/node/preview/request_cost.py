@@ -9,6 +9,7 @@ from kvtierd.base.wording import join_names, state_sentence
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.changes.compare import PlanChanges
 from kvtierd.plan.model import NodePlan, Worker
+from kvtierd.plan.units import DOOR_ID
 from kvtierd.units.in_place import can_restart_in_place
 
 
@@ -83,6 +84,10 @@ def describe_failing_requests(
     engines = [unit.id for unit in before.units if unit.kind == "engine" and unit.id in restarted | removed]
     workers = before.gateway.workers if before.gateway else {}
     sentences = _describe_gateway_outage(before, after, restarted)
+    if DOOR_ID in restarted and not _keeps_ports_open(before, after, DOOR_ID):
+        sentences.append(
+            f"some that other nodes' gateways send here while {DOOR_ID} restarts, since it closes its port"
+        )
     if at_once := [unit for unit in engines if unit in together]:
         sentences.append(
             f"members of the new pool cannot join the old one, so {join_names(at_once)} must stop at once:"
@@ -139,11 +144,16 @@ def _describe_gateway_outage(before: NodePlan, after: NodePlan, restarted: set[s
         return [f"all that come to port {old.ports[0]}, where no gateway will listen any more"]
     if new.ports[:1] != old.ports[:1]:
         return []
-    # A restart in place keeps all sockets, that of the metrics too.
-    keeps_sockets = _addresses_and_ports(before, old.id) == _addresses_and_ports(after, old.id)
-    if old.id in restarted and not (keeps_sockets and can_restart_in_place(old, new)):
+    if old.id in restarted and not _keeps_ports_open(before, after, old.id):
         return [f"all that come while {old.id} restarts, since this change closes its port"]
     return []
+
+
+def _keeps_ports_open(before: NodePlan, after: NodePlan, unit: str) -> bool:
+    """Returns whether the unit can restart in place. That keeps all sockets, that of the metrics too."""
+    old, new = before.unit(unit), after.unit(unit)
+    keeps_sockets = _addresses_and_ports(before, unit) == _addresses_and_ports(after, unit)
+    return old is not None and new is not None and keeps_sockets and can_restart_in_place(old, new)
 
 
 def _addresses_and_ports(plan: NodePlan, unit: str) -> set[tuple[str, int]]:

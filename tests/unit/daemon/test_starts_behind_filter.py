@@ -76,6 +76,7 @@ async def host(tmp_path, monkeypatch):
         record = lab.daemon.parts.attempts.record.engines[UNIT]
         ports = (ClosedPort(unit=UNIT, address=WILDCARD, port=8113),)
         record.good = record.good.model_copy(update={"filtered_ports": ports})
+        host.exposed.clear()  # that start stands for one of 0.7.0
         await lab.daemon.parts.port_filter.update()
         monkeypatch.setattr(starts, "why_start_keeps_revision", lambda *_, **__: "the change is halted")
         yield host

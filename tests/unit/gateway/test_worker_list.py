@@ -209,3 +209,15 @@ def test_states_and_confirmations(listing, answer, state, confirmed):
 @pytest.mark.parametrize(("routed", "state"), [({"a": 0}, "unknown"), ({}, "out")])
 def test_an_engine_of_a_silent_node_is_neither_in_nor_joining(routed, state):
     assert worker_state(listed("a"), {"g": Confirmation(routed)}, silent_node="n2")[0] == state
+
+
+@pytest.mark.parametrize(
+    ("running_url", "listed_url"),
+    [("http://127.0.0.1:1", "http://a:1"), ("http://127.0.0.1:2", "http://127.0.0.1:2")],
+)
+def test_a_running_engine_is_offered_to_a_new_gateway_unless_the_plan_has_moved_it(running_url, listed_url):
+    before = listed("a", url=running_url)
+    entry = next_engine_entry(
+        view("ready", serving=True), worker("a", on_loopback=True), before, now_unix_seconds=0
+    )
+    assert entry.worker.url == listed_url
