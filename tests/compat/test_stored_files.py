@@ -67,7 +67,7 @@ from kvtierd.rollout.attempts import AttemptTracker
 from kvtierd.rollout.boot_record import _StoredBoot
 from kvtierd.rollout.restart_record import _StoredRestarts
 from kvtierd.rollout.settings_recorder import SettingsRecorder
-from kvtierd.settings import load_settings
+from kvtierd.settings import Settings, load_settings
 from kvtierd.tools.load.results import read_requests, read_result
 from kvtierd.tools.report.table import format_run
 from kvtierd.traffic.monitor import _StoredTraffic
