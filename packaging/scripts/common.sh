@@ -55,7 +55,7 @@ stop_everything() {
         systemctl stop kvtierd.service || true
         # Clients before what they use: an engine that loses the MetaService while it shuts down waits for it until
         # it is killed. A stop of the slice alone would signal all of them at once.
-        for kind in gateway engine pool meta endpoint; do
+        for kind in gateway engine door pool meta endpoint; do
             systemctl stop "kvtier-$kind-*.service" || true
         done
         systemctl stop kvtierd.slice kvtierd-hugepages.service || true

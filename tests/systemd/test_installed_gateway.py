@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -15,6 +16,7 @@ from tests.support.guest import INSTALLING, CannotBootError, Guest, booted
 from tests.support.installed import PACKAGES, SETTINGS, Host, debs
 from tests.support.installed_rpm import NAMES, RpmHost, rpms
 from tests.support.packages import released
+from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1800)]
 UNIT, PORT = "kvtier-gateway-main", 8100
@@ -22,6 +24,15 @@ USER = "kvtier-gateway"
 WITH_SMG = "0.7.0"
 SMG_FILES = r".*/(smg|smg-[^/]*|smg_main[^/]*|setproctitle[^/]*|licenses-of-smg|components\.txt)"
 DRAIN_SECONDS = 150
+DOOR = "kvtier-door-main"
+# Both addresses are on the guest's own loopback. Nothing runs at the second.
+CLUSTER = """
+[cluster]
+mode = "static"
+master = "a"
+insecure = true
+peers = [{ name = "a", address = "198.51.100.1" }, { name = "b", address = "198.51.100.2" }]
+"""
 
 
 def install_released(guest: Guest, form: str, dists: tuple[Path, Path]) -> Host:
@@ -136,8 +147,36 @@ def test_it_starts_anew_from_the_main_package_as_the_same_user(host: Host) -> No
     assert set(results) == {"ok"}
 
 
+def list_ready_pids(host: Host) -> dict[str, int]:
+    """Unlike ``host.pids``, it allows for a peer that is away."""
+    return {unit["id"]: unit["pid"] for unit in host.status()["units"] if unit["state"] == "ready"}
+
+
+def test_in_a_cluster_the_door_runs_as_the_gateways_user_and_chooses(host: Host) -> None:
+    enter_network = ["nsenter", f"--net={host.guest.root.parent}/ns/net"]
+    subprocess.run([*enter_network, "ip", "address", "add", "198.51.100.1/24", "dev", "lo"], check=True)
+    settings = SETTINGS.replace("[node]", '[node]\nname = "a"')
+    (host.guest.shared / "kvtierd.toml").write_text(f"{settings}[gateway]\nport = {PORT}\n{CLUSTER}")
+    host.run("kvtierctl", "stop", "--all")
+    host.run("cp", "/mnt/kvtierd.toml", "/etc/kvtierd/kvtierd.toml")
+    host.run("systemctl", "restart", "kvtierd")
+    host.run("kvtierctl", "start", "--all", check=False)
+    wait_until(lambda: len(list_ready_pids(host)) == 6, 90, lambda: str(host.status()))
+    door = list_ready_pids(host)[DOOR]
+    identity = "/var/lib/kvtierd/gateway/identity.pem"
+    assert host.run("stat", "--format=%U %a", f"/proc/{door}", identity).split() == [USER, "555", USER, "600"]
+    made = host.run("sha256sum", identity)
+    scrape = "from urllib.request import urlopen; print(urlopen('http://127.0.0.1:29000').read().decode())"
+    with host.load(PORT) as results:
+        host.run("systemctl", "restart", "kvtierd")
+        host.run("kvtierctl", "restart", "door")
+        wait_until(lambda: 'chooser{host="198.51.100.1"}' in host.run(sys.executable, "-c", scrape), 30)
+    assert set(results) == {"ok"}
+    assert (list_ready_pids(host)[DOOR], host.run("sha256sum", identity)) == (door, made)
+
+
 def test_removing_kvtierd_stops_the_gateway_before_the_engine(host: Host) -> None:
-    started = host.pids()
+    started = list_ready_pids(host)
     cursor = json.loads(host.run("journalctl", "--output=json", "--lines=1", "_PID=1"))["__CURSOR"]
     host.remove("kvtierd")
     assert running(host, started) == set()
@@ -145,5 +184,5 @@ def test_removing_kvtierd_stops_the_gateway_before_the_engine(host: Host) -> Non
     entries = [e for e in map(json.loads, lines) if e.get("UNIT", "").startswith("kvtier-")]
     assert [e["MESSAGE"] for e in entries if "SIGKILL" in e["MESSAGE"] or "timed out" in e["MESSAGE"]] == []
     stops = [e["UNIT"].split("-")[1] for e in entries if e.get("JOB_TYPE") == "stop"]
-    assert list(dict.fromkeys(stops)) == ["gateway", "engine", "pool", "meta", "endpoint"]
+    assert list(dict.fromkeys(stops)) == ["gateway", "engine", "door", "pool", "meta", "endpoint"]
     assert host.guest.run("test", "-e", "/usr/lib/kvtierd", check=False).returncode != 0
