@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 import functools
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from pathlib import Path
 
 from kvtierd.base.events import EventLog
@@ -203,7 +203,7 @@ class Wiring:
             self.starts.old_worker,
             self.hit_proofs.should_clients_wait,
             self._list_missing_engines,
-            self._is_port_closed,
+            self._find_guarded_ports,
         )
         self.traffic = traffic = TrafficMonitor(node, gateway, engines.scraper)
         self.verdicts = ClientVerdicts(node, self.attempts.record, traffic)
@@ -550,8 +550,8 @@ class Wiring:
     def _list_running_engines(self) -> Sequence[NodeSummary.RunningEngine]:
         return self.cluster_status.running_engines()
 
-    def _is_port_closed(self, port: int) -> bool:
-        return self.port_filter.is_closed(port)
+    async def _find_guarded_ports(self, ports: Collection[int]) -> Collection[int]:
+        return await self.port_filter.find_guarded(ports)
 
     def _list_missing_engines(self) -> tuple[EngineEntry, ...]:
         return self.differences.missing_entries()

@@ -8,7 +8,7 @@ import dataclasses
 import functools
 import itertools
 import math
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +28,7 @@ from kvtierd.errors import KvtierError, StateError
 from kvtierd.gateway import direct_way
 from kvtierd.gateway.client import GatewayError, list_workers, remove_worker
 from kvtierd.gateway.driver import RelayDriver
-from kvtierd.gateway.own_door import OwnDoor, update_file
+from kvtierd.gateway.own_door import FindGuarded, OwnDoor, find_none_guarded, update_file
 from kvtierd.gateway.peer_doors import PeerDoors
 from kvtierd.gateway.placeholders import Placeholders
 from kvtierd.gateway.ranks import count_in_flight_by_engine, split_by_port
@@ -92,9 +92,9 @@ class LocalGateway:
         further_ranks: How many of the gateway's own workers were then the second or a later rank of an engine.
     """
 
-    def __init__(self, node: Node, is_port_closed: Callable[[int], bool] = lambda _: False) -> None:
+    def __init__(self, node: Node, find_guarded: FindGuarded = find_none_guarded) -> None:
         self._node = node
-        self.door = OwnDoor(node, is_port_closed)
+        self.door = OwnDoor(node, find_guarded)
         self._peer_doors = PeerDoors()
         self._doors_in_use: Collection[str] = ()  # by node, as last written for the gateway
         self._new_gateway_pid: int | None = None  # a launcher that has been seen without a server of 0.7.0

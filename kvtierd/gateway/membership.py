@@ -22,6 +22,7 @@ from kvtierd.engines.scraper import EngineScraper, ScrapeTarget
 from kvtierd.errors import ClusterError
 from kvtierd.gateway import direct_way
 from kvtierd.gateway.local import LocalGateway, report_interval_seconds
+from kvtierd.gateway.own_door import FindGuarded, find_none_guarded
 from kvtierd.gateway.ranks import list_rank_urls
 from kvtierd.gateway.wire import confirmation_from_wire, report_to_wire
 from kvtierd.gateway.workers import (
@@ -81,7 +82,6 @@ class GatewayMembership:
         old_worker: Returns its entry if it was started with older settings than the plan's.
         awaits_proof: Returns whether its first clients should wait a moment for the proof of its hits.
         missing: Returns the engines that peers expect here in vain. They are reported, so that gateways count them.
-        is_port_closed: Returns whether the packet filter guards the port.
 
     Attributes:
         local: The gateway's side on this node.
@@ -96,14 +96,14 @@ class GatewayMembership:
         old_worker: Callable[[str], Worker | None] = lambda _: None,
         awaits_proof: Callable[[str], bool] = lambda _: False,
         missing: Callable[[], tuple[EngineEntry, ...]] = tuple,
-        is_port_closed: Callable[[int], bool] = lambda _: False,
+        find_guarded: FindGuarded = find_none_guarded,
     ) -> None:
         self._missing = missing
         self._awaits_proof = awaits_proof
         self._held_back: set[str] = set()  # the units that were left out for that in the last round
         self._old_worker = old_worker
         self._node = node
-        self.local = LocalGateway(node, is_port_closed)
+        self.local = LocalGateway(node, find_guarded)
         self._unfit = unfit
         self._suspect = suspect
         self._entries: dict[str, EngineEntry] = {}

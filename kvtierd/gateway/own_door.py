@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -21,12 +21,16 @@ from kvtierd.plan.network.addresses import is_loopback, node_address
 from kvtierd.plan.network.closed_ports import admits_other_hosts
 from kvtierd.plan.units import DOOR_ID, engine_id
 
+FindGuarded = Callable[[Collection[int]], Awaitable[Collection[int]]]
+"""Returns those of the ports that the packet filter guards."""
+
+
+async def find_none_guarded(_: Collection[int]) -> Collection[int]:
+    return ()
+
 
 class OwnDoor:
     """Writes the files that the door follows. A gateway without a door gets the identity too.
-
-    Args:
-        is_port_closed: Returns whether the packet filter guards the port.
 
     Attributes:
         identity: Its certificate is "" on a host that needs none.
@@ -34,9 +38,9 @@ class OwnDoor:
         unguarded_units: The engines that lack a forward for want of the packet filter.
     """
 
-    def __init__(self, node: Node, is_port_closed: Callable[[int], bool]) -> None:
+    def __init__(self, node: Node, find_guarded: FindGuarded) -> None:
         self._node = node
-        self._is_port_closed = is_port_closed
+        self._find_guarded = find_guarded
         self._directory = Path(gateway_directory(node.settings))
         self._identity_content = b""
         self._loading = asyncio.Lock()
@@ -76,7 +80,7 @@ class OwnDoor:
             return
         files = {Path(self.identity.file): self._identity_content}
         if "door" in units:
-            files[self._directory / ROSTER_FILE] = self._make_roster(report, callers).encode()
+            files[self._directory / ROSTER_FILE] = (await self._make_roster(report, callers)).encode()
         try:
             for path, content in files.items():
                 await asyncio.to_thread(update_file, path, content, 0o600, reader.user)
@@ -84,7 +88,7 @@ class OwnDoor:
         except KvtierError as error:
             self.write_problem = error.message_with_reason()
 
-    def _make_roster(self, report: WorkerReport, callers: Mapping[str, Caller]) -> DoorRoster:
+    async def _make_roster(self, report: WorkerReport, callers: Mapping[str, Caller]) -> DoorRoster:
         roster = DoorRoster(self.identity.certificate)
         roster.callers.extend(sorted({caller.certificate for caller in callers.values()} - {""}))
         for entry in report.engines:
@@ -96,12 +100,10 @@ class OwnDoor:
                 if entry.api_key:
                     roster.engine_keys[worker.id] = entry.api_key
         is_direct = any(caller.is_direct for caller in callers.values())
-        self.unguarded_units = set()
-        for unit, instance, port in self._list_forwards(report, is_direct=is_direct):
-            if self._is_port_closed(port):
-                roster.forwards.append((port, instance))
-            else:
-                self.unguarded_units.add(unit)
+        wanted = list(self._list_forwards(report, is_direct=is_direct))
+        guarded = await self._find_guarded([port for _, _, port in wanted])
+        roster.forwards.extend((port, instance) for _, instance, port in wanted if port in guarded)
+        self.unguarded_units = {unit for unit, _, port in wanted if port not in guarded}
         return roster
 
     def _list_forwards(self, report: WorkerReport, *, is_direct: bool) -> Iterator[tuple[str, str, int]]:

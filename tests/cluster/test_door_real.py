@@ -248,6 +248,8 @@ def test_an_upgrade_cuts_off_no_client_and_then_a_stranger_finds_nothing(network
             kvtierctl(b, "restart", "engine-ref")
             assert engine_address(network, b) == {"127.0.0.1", network.address(b.number)}
             serve_on()
+            lab.run_release("b", "checkout")
+            serve_on()
             assert has_direct_way(a)
             assert has_direct_way(b)
 
@@ -330,4 +332,3 @@ def test_a_second_gateway_and_a_change_of_the_door_restart_no_engine_and_fail_no
         assert "since it closes its port" in kvtierctl(b, "apply", "--wait", "--window", "0")
         wait_until(lambda: "6502" in (a.directory / "state/gateway/relay.json").read_text(), 30, lab.told)
         wait_served(lab, 2)
-        print(kvtierctl(b, "status"), kvtierctl(b, "plan"))

@@ -74,7 +74,8 @@ class EngineLink(asyncio.Protocol):
             self._transport.writelines((head, *body))
             return
         self._transport.write(head)
-        for part in map(memoryview, body):
+        for text in body:
+            part = memoryview(text)
             for start in range(0, len(part), _TLS_PIECE_BYTES):
                 self._transport.write(part[start : start + _TLS_PIECE_BYTES])
 

@@ -119,9 +119,17 @@ class PortFilter:
         # An operator may since have chosen that address with ``host``.
         chosen = {(use.address, use.port) for use in plan.ports} if plan is not None else set()
         needed = [port.port for port in filtered_ports if (port.address, port.port) not in chosen]
-        return None if all(map(self.is_closed, needed)) else "waits for the packet filter"
+        return None if all(map(self._is_closed, needed)) else "waits for the packet filter"
 
-    def is_closed(self, number: int) -> bool:
+    async def find_guarded(self, ports: Collection[int]) -> list[int]:
+        """Returns those that the table keeps from other hosts."""
+        if not all(map(self._is_closed, ports)):
+            await (
+                self.update()
+            )  # or the door would close its ports at each start of the daemon and each new table
+        return list(filter(self._is_closed, ports))
+
+    def _is_closed(self, number: int) -> bool:
         """Returns whether the table is in force, and keeps other hosts from that port. True where no filter is wanted."""
         if not self._is_on:
             return True
