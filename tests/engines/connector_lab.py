@@ -34,7 +34,7 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.workload.demo import free_ports, readiness_obstacle
 from tests.engines.model_kinds import model_of_kind
-from tests.support.cluster_lab import STATIC, Cluster, ClusterNode
+from tests.support.cluster_lab import STATIC, Cluster, ClusterNode, Hosts
 from tests.support.environments import (
     SGLANG,
     STAND_INS,
@@ -291,10 +291,10 @@ class ConnectorLab:
     ``settings`` are merged into those of each node.
     """
 
-    def __init__(self, wanted: Sequence[Wanted], *settings: SettingsData) -> None:
+    def __init__(self, wanted: Sequence[Wanted], *settings: SettingsData, hosts: Hosts | None = None) -> None:
         count = len({each.node for each in wanted})
         pool = {"dram": "1GiB", "protocol": "device_sdma"}
-        self.cluster = Cluster(count, STATIC, {"pool": pool, "engine": {"ref": None}})
+        self.cluster = Cluster(count, STATIC, {"pool": pool, "engine": {"ref": None}}, hosts=hosts)
         self.node = self.cluster["a"]
         try:
             self.engines = {

@@ -104,12 +104,12 @@ class VllmHandoverLab(ConnectorLab):
     ``kind`` is the model's.
     """
 
-    def __init__(self, *settings, transfer=None, by_role=None, kind=""):
+    def __init__(self, *settings, transfer=None, by_role=None, kind="", hosts=None):
         wanted = [
             _cut_to_one_rank(name, engine, transfer or {}, by_role or {}, kind)
             for name, engine in EXAMPLE["engine"].items()
         ]
-        super().__init__(wanted, {"pool": _A2_POOL}, *settings)
+        super().__init__(wanted, {"pool": _A2_POOL}, *settings, hosts=hosts)
         tables = {name: engine.node.read_settings()["engine"][name] for name, engine in self.engines.items()}
         fields = {"model": tables["decode"]["args"]["served-model-name"]}
         self.gateways = {}
