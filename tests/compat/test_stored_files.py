@@ -311,7 +311,8 @@ def node_of(state: Path) -> Any:
     """As much of a node as these look at."""
     events = SimpleNamespace(report_damaged_file=print)
     plan = SimpleNamespace(direct=SimpleNamespace(master="b"))
-    return SimpleNamespace(name="demo", settings=Settings(), state_dir=state, events=events, plan=plan)
+    settings = Settings.model_validate({"pool": {"dram": "1GiB"}})
+    return SimpleNamespace(name="demo", settings=settings, state_dir=state, events=events, plan=plan)
 
 
 @in_every_whole_sample
