@@ -90,9 +90,8 @@ class Contenders(contextlib.ExitStack):
         self._root = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="kvtierd-bench-")))
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
-        signal.signal(
-            signal.SIGTERM, signal.default_int_handler
-        )  # or the gateways would outlive this process
+        # Or the gateways would outlive this process.
+        signal.signal(signal.SIGTERM, signal.default_int_handler)
 
     async def start(self, name: str, engine_ports: Sequence[int]) -> Contender:
         """Returns once it has passed on a chat."""

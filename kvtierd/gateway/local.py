@@ -253,6 +253,10 @@ class LocalGateway:
         else:
             self._peer_doors.forget_failure(sender)
 
+    def _should_use_door(self, name: str, report: WorkerReport) -> bool:
+        """A peer that can still be reached directly is reached that way until its door has answered once."""
+        return report.is_door_only or name == self.name or self._peer_doors.was_open(name)
+
     def _locate_door(self, node: str, door: DoorReport) -> DoorAddress:
         return DoorAddress(node_address(self._node.settings.cluster, node), door.port, door.certificate)
 
@@ -393,8 +397,7 @@ class LocalGateway:
         doors = {
             name: self._locate_door(name, report.door)
             for name, report in reports.items()
-            if report.door is not None
-            and (report.is_door_only or name == self.name or self._peer_doors.was_open(name))
+            if report.door is not None and self._should_use_door(name, report)
         }
         other_doors = doors.keys() - {self.name}
         # A worker's id begins with its node's name.

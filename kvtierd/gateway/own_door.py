@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from pathlib import Path
-from urllib.parse import urlsplit
 
 from kvtierd.base.accounts import file_owner
 from kvtierd.base.files import is_file_up_to_date, write_even_if_full
@@ -18,7 +17,7 @@ from kvtierd.gateway.workers import Caller, DoorReport, WorkerReport, local_url
 from kvtierd.node.state import Node
 from kvtierd.plan.gateways.launch import gateway_directory
 from kvtierd.plan.network.addresses import is_loopback, node_address
-from kvtierd.plan.network.closed_ports import admits_other_hosts
+from kvtierd.plan.network.closed_ports import admits_other_hosts, list_http_ports
 from kvtierd.plan.units import DOOR_ID, engine_id
 
 FindGuarded = Callable[[Collection[int]], Awaitable[Collection[int]]]
@@ -92,10 +91,10 @@ class OwnDoor:
         roster = DoorRoster(self.identity.certificate)
         roster.callers.extend(sorted({caller.certificate for caller in callers.values()} - {""}))
         for entry in report.engines:
+            if entry.worker is None or entry.worker.local_only:
+                continue
             # Also one that is out, since a gateway may not have heard of that yet.
-            for worker in (
-                split_by_port([entry.worker]) if entry.worker and not entry.worker.local_only else ()
-            ):
+            for worker in split_by_port([entry.worker]):
                 roster.engines[worker.id] = local_url(worker)
                 if entry.api_key:
                     roster.engine_keys[worker.id] = entry.api_key
@@ -118,7 +117,7 @@ class OwnDoor:
                 continue
             ports = {worker.bootstrap_port}
             if is_direct or entry.unit in for_networks:
-                ports |= {urlsplit(worker.url).port, *worker.rank_ports}
+                ports |= list_http_ports(worker)
             yield from ((entry.unit, entry.instance, port) for port in sorted(filter(None, ports)))
 
 

@@ -165,9 +165,8 @@ class Passage(asyncio.Protocol):
 
     def on_message_begin(self) -> None:
         if self._task is not None:
-            raise ConnectionError(
-                "a request before the last answer"
-            )  # the parser raises its own error for it
+            # The parser turns this into an error of its own.
+            raise ConnectionError("a request before the last answer")
 
     def on_url(self, part: bytes) -> None:
         self._request.target += part

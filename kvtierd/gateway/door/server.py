@@ -40,9 +40,8 @@ class Door:
         self._roster = FollowedFile(directory / ROSTER_FILE, DoorRoster.decode, DoorRoster())
         self._request_seconds = options["request_seconds"]
         self._tls = doors.make_door_context()
-        self._trusted: set[str] = (
-            set()
-        )  # TLS cannot forget one, so each visit is compared with the roster too
+        # TLS cannot forget a certificate, so each visit is compared with the roster too.
+        self._trusted: set[str] = set()
         self._certificate = ""
         self._engines: dict[str, Engine] = {}
         self._visits: dict[asyncio.Transport, _Visit] = {}

@@ -85,9 +85,8 @@ class Bodies:
         parts: list[bytes] = []
         try:
             if client.content.is_eof():
-                await self._read_parts(
-                    client, parts
-                )  # it has all come, and a timer would take longer than this
+                # It has all come, and a timer would take longer than the reading.
+                await self._read_parts(client, parts)
             else:
                 async with asyncio.timeout(BODY_SECONDS):
                     await self._read_parts(client, parts)

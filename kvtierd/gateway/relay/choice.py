@@ -26,9 +26,8 @@ FIRST_BLOCK_ENDS: Final = (256, 512, 1024)  # in each part of a prompt, so that 
 
 LOAD_COST: Final = 0.1  # of a token that comes from the pool or from prefill
 WASTE_WEIGHT: Final = 12  # work that another lane would not have also delays all later requests
-OVERFLOW_COST: Final = (
-    0.25  # of a token beyond L1; requests share prefixes, and those that wait are backlog too
-)
+# Of a token beyond L1. Requests share prefixes, and those that wait are backlog too.
+OVERFLOW_COST: Final = 0.25
 # Without a pool, of a token that a lane has lately stored beyond the others. Sessions that begin with the same tools
 # would otherwise crowd into one L1, and push each other out as they grow.
 INTAKE_COST: Final = 0.3
@@ -266,9 +265,8 @@ def _rank_by_cost(offers: list[_Offer], blocks: Blocks) -> list[tuple[float, ...
         else:
             if not lane.has_pool:
                 crowding_tokens = INTAKE_COST * (lane.intake_tokens - least_intake_tokens)
-                wait_tokens += min(
-                    crowding_tokens, WASTE_WEIGHT * blocks.tokens
-                )  # a short prompt evicts little
+                # A short prompt evicts little.
+                wait_tokens += min(crowding_tokens, WASTE_WEIGHT * blocks.tokens)
             # Its prefill also holds up each request that is open there.
             cost = (wait_tokens + REQUEST_TOKENS) * (lane.open_requests + 1)
         is_new_there = known < len(blocks.hashes)  # this decides for a prompt below the unit of hits

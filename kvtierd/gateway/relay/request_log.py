@@ -114,9 +114,8 @@ class RequestLog:
             if self._waiting.empty():
                 self._write(lines)
                 lines = b""
-                time.sleep(
-                    GATHER_SECONDS
-                )  # a wake-up for each line would take the GIL from each next request
+                # A wake-up for each line would take the GIL from each next request.
+                time.sleep(GATHER_SECONDS)
         self._write(lines)
 
     def _write(self, lines: bytes) -> None:

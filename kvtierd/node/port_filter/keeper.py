@@ -101,9 +101,8 @@ class PortFilter:
             await self._update_table(plan, drops=is_incomplete)
             self._updated_plan = plan
             if not self._store.is_saved:
-                with suppress_and_log(
-                    "save the closed ports", KvtierError
-                ):  # a full disk has its own problem
+                # A full disk has its own problem.
+                with suppress_and_log("save the closed ports", KvtierError):
                     await write_in_thread(self._store.save)
 
     async def admit_operator(self, uid: int) -> None:
@@ -124,9 +123,8 @@ class PortFilter:
     async def find_guarded(self, ports: Collection[int]) -> list[int]:
         """Returns those that the table keeps from other hosts."""
         if not all(map(self._is_closed, ports)):
-            await (
-                self.update()
-            )  # or the door would close its ports at each start of the daemon and each new table
+            # Or the door would close its ports at each start of the daemon and each new table.
+            await self.update()
         return list(filter(self._is_closed, ports))
 
     def _is_closed(self, number: int) -> bool:

@@ -151,9 +151,12 @@ def _describe_gateway_outage(before: NodePlan, after: NodePlan, restarted: set[s
 
 def _keeps_ports_open(before: NodePlan, after: NodePlan, unit: str) -> bool:
     """Returns whether the unit can restart in place. That keeps all sockets, that of the metrics too."""
-    old, new = before.unit(unit), after.unit(unit)
+    old = before.unit(unit)
+    new = after.unit(unit)
+    if old is None or new is None:
+        return False
     keeps_sockets = _addresses_and_ports(before, unit) == _addresses_and_ports(after, unit)
-    return old is not None and new is not None and keeps_sockets and can_restart_in_place(old, new)
+    return keeps_sockets and can_restart_in_place(old, new)
 
 
 def _addresses_and_ports(plan: NodePlan, unit: str) -> set[tuple[str, int]]:

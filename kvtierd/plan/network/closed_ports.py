@@ -144,7 +144,7 @@ def _engine_ports(settings: Settings, plan: NodePlan) -> Iterator[ClosedPort]:
         if worker is not None and (has_key or worker.on_loopback):
             # On all addresses, since the door may open the port at the node's, and a run of 0.7.0 has it there.
             address = ALL_ADDRESSES if worker.on_loopback else engine.host
-            for port in sorted(_http_ports(worker)):
+            for port in sorted(list_http_ports(worker)):
                 yield ClosedPort(
                     unit=unit, address=address, port=port, to_accounts=has_key, allow_from=engine.allow_from
                 )
@@ -159,7 +159,7 @@ def _engine_ports(settings: Settings, plan: NodePlan) -> Iterator[ClosedPort]:
             )
 
 
-def _http_ports(worker: Worker) -> set[int]:
+def list_http_ports(worker: Worker) -> set[int]:
     return set(filter(None, (urlsplit(worker.url).port, *worker.rank_ports)))
 
 
