@@ -22,6 +22,7 @@ from kvtierd.plan.shares import EngineShare
 
 Series = Literal["300I-A2", "800I-A2", "A3", "A5", "emulated"]
 UnitKind = Literal["endpoint", "meta", "pool", "engine", "gateway", "door"]
+PROXY_KINDS = frozenset({"gateway", "door"})  # the gateway's program: a new server starts beside the old one
 FailedLoad = Literal["recomputes", "fails-request", "ends-engine", "ignores", "unknown"]
 """What an engine does when blocks that its lookup has found cannot be loaded. Only one that recomputes them survives that.
 

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from kvtierd.base.wording import state_sentence
 from kvtierd.node.restart_queue import DISCONNECTED, RESTART_SECONDS, Restart, RestartTarget, WaitReason
+from kvtierd.plan.model import PROXY_KINDS
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
 
@@ -56,7 +57,7 @@ def update_request(restart: Restart, progress: UnitProgress | None, now_seconds:
             restart.mark_ended("dropped", "it has reconnected")
         elif has_failed_since and restart.requester == "settings":
             restart.mark_ended("failed", state_sentence("it", unit.state, unit.reason))
-    elif is_new_run and unit.kind in {"gateway", "door"} and unit.state is UnitState.DEGRADED:
+    elif is_new_run and unit.kind in PROXY_KINDS and unit.state is UnitState.DEGRADED:
         restart.mark_ended("failed", unit.reason)  # a restart in place: the old server still runs
     elif is_new_run and unit.serving:
         if not progress.is_joining and (is_overdue or not progress.awaits_clients):

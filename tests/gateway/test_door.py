@@ -190,6 +190,21 @@ def test_the_door_passes_only_inference_and_reads_the_page_with_the_key_itself(m
     assert call(connection, "POST", "/v1/completions", engine="a/unlisted/1")[0] == 523
 
 
+def test_an_early_answer_to_a_large_body_spoils_no_later_request(make_hosts):
+    hosts = make_hosts()
+    connection = hosts.connect_as_gateway()
+    body = json.dumps({"prompt": text(1, 500_000), "answer_with": 201}).encode()
+    for path, engine, status in (
+        ("/flush_cache", "a/e0/1", 404),
+        ("/v1/completions", "a/unlisted/1", 523),
+        ("/v1/completions", "a/e0/1", 201),
+    ):
+        connection.request("POST", path, body, {"X-Kvtierd-Engine": engine})
+        with connection.getresponse() as response:
+            assert (response.status, bool(response.read())) == (status, True)
+    assert [raw for _, _, raw in hosts.engines[0].requests] == [body]
+
+
 def test_answers_end_behind_a_door_as_they_do_without_one(make_hosts):
     hosts = make_hosts(engines=2)
     first, second = hosts.engines

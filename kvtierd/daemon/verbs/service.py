@@ -31,6 +31,7 @@ from kvtierd.node.state import Node
 from kvtierd.node.stores.detached_engines import OPERATOR
 from kvtierd.plan.engine import API_VERSION
 from kvtierd.plan.memcache.limits import why_meta_restart_empties
+from kvtierd.plan.model import PROXY_KINDS
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.link import PoolLink
 from kvtierd.rollout.halts import ROLLBACK_ADVICE
@@ -302,7 +303,7 @@ class NodeVerbs:
         # Stopped counts too: while one operator waits for a start, another may stop the unit.
         if view.state in {UnitState.READY, UnitState.FAILED, UnitState.STOPPED}:
             return True
-        restarts_in_place = action == _UnitAction.RESTART and view.kind in {"gateway", "door"}
+        restarts_in_place = action == _UnitAction.RESTART and view.kind in PROXY_KINDS
         if restarts_in_place and view.state is UnitState.DEGRADED:
             return True  # that is how such a restart fails
         # An engine that serves without its pool has started too, although it does not count as ready.

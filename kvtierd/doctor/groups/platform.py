@@ -19,6 +19,7 @@ from kvtierd.checks import (
 )
 from kvtierd.doctor.host_files import container_mark
 from kvtierd.host.memory import parse_meminfo
+from kvtierd.plan.network.closed_ports import has_door
 from kvtierd.quantities import GIB, format_size
 from kvtierd.settings.gateway import DEFAULT_DOOR_PORT
 
@@ -218,7 +219,7 @@ async def check_firewall(context: CheckContext) -> Outcome:
     if settings is None or settings.cluster.mode == "standalone":
         return absent("no peers")
     ports = [settings.cluster.port, settings.cluster.endpoint_port]
-    if settings.gateway is not None:
+    if settings.gateway is not None and (plan := await context.plan()) and has_door(settings, plan.node):
         ports.append(settings.gateway.door_port or DEFAULT_DOOR_PORT)
     result = await context.run("nft", "list", "ruleset")
     if not result.ok:

@@ -9,7 +9,7 @@ from typing import Final
 
 from kvtierd.gateway.relay.followed_file import POLL_SECONDS
 from kvtierd.gateway.relay.link import CONNECT_SECONDS, notice_silence
-from kvtierd.gateway.relay.tenure import BACKLOG
+from kvtierd.gateway.relay.listening import BACKLOG
 
 _LOOPBACK: Final = "127.0.0.1"
 _READ_BYTES: Final = 256 * 1024

@@ -10,25 +10,25 @@ import time
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 
-from kvtierd.gateway.door.desk import Desk, GatewayLink
+from kvtierd.gateway.door.choice_server import ChoiceServer, GatewayLink
 from kvtierd.gateway.door.forwards import Forwards
-from kvtierd.gateway.door.passage import Hall, Passage
+from kvtierd.gateway.door.proxy import ProxyConnection, ProxyState
 from kvtierd.gateway.door.roster import ROSTER_FILE, DoorRoster
 from kvtierd.gateway.relay import doors
+from kvtierd.gateway.relay.admission import size_buffer
 from kvtierd.gateway.relay.config import StartError
 from kvtierd.gateway.relay.engine import Engine, Listing
 from kvtierd.gateway.relay.followed_file import POLL_SECONDS, FollowedFile
 from kvtierd.gateway.relay.heap import keep_freed_memory
 from kvtierd.gateway.relay.link import notice_silence
-from kvtierd.gateway.relay.tenure import BACKLOG, Tenure
+from kvtierd.gateway.relay.listening import BACKLOG, Listening
 
 HANDSHAKE_SECONDS: Final = 5.0
-MIN_BUFFER_BYTES: Final = 1024**3  # for the requests of all gateways together
 
 
-class _Visit(NamedTuple):
+class _Caller(NamedTuple):
     certificate: str
-    protocol: Passage | GatewayLink
+    protocol: ProxyConnection | GatewayLink
 
 
 class Door:
@@ -40,13 +40,13 @@ class Door:
         self._roster = FollowedFile(directory / ROSTER_FILE, DoorRoster.decode, DoorRoster())
         self._request_seconds = options["request_seconds"]
         self._tls = doors.make_door_context()
-        # TLS cannot forget a certificate, so each visit is compared with the roster too.
+        # TLS cannot forget a certificate, so each connection is compared with the roster too.
         self._trusted: set[str] = set()
         self._certificate = ""
         self._engines: dict[str, Engine] = {}
-        self._visits: dict[asyncio.Transport, _Visit] = {}
-        self._hall = Hall(self._find_engine, max(MIN_BUFFER_BYTES, 4 * options["max_body_bytes"]))
-        self._desk = Desk(options["policy"])
+        self._admitted: dict[asyncio.Transport, _Caller] = {}
+        self._proxy = ProxyState(self._find_engine, size_buffer(options["max_body_bytes"]))
+        self._choices = ChoiceServer(options["policy"])
         self._forwards = Forwards(options["host"])
         self._follow_roster()
         if not self._certificate:
@@ -69,16 +69,16 @@ class Door:
             ),
             await asyncio.start_server(_answer_probe, sock=probe_socket),
         ]
-        tenure = Tenure()
-        await tenure.serve(channel, listeners)
-        self._hall.is_retired = True
+        listening = Listening()
+        await listening.serve(channel, listeners)
+        self._proxy.is_retired = True
         self._forwards.follow(set())
-        await self._wait_for_callers(tenure)
+        await self._wait_for_callers(listening)
         following.cancel()
 
-    def _greet(self) -> _Threshold:
+    def _greet(self) -> _Handshake:
         self._follow_roster()  # the handshake needs a new caller's certificate
-        return _Threshold(self)
+        return _Handshake(self)
 
     def admit(self, transport: asyncio.Transport) -> None:
         """Takes a connection whose handshake is over."""
@@ -89,45 +89,47 @@ class Door:
             transport.abort()
             return
         notice_silence(transport)
-        protocol = GatewayLink(self._desk) if asks_for_choices else Passage(self._hall)
-        self._visits[transport] = _Visit(certificate, protocol)
+        protocol = GatewayLink(self._choices) if asks_for_choices else ProxyConnection(self._proxy)
+        self._admitted[transport] = _Caller(certificate, protocol)
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
 
-    async def _wait_for_callers(self, tenure: Tenure) -> None:
+    async def _wait_for_callers(self, listening: Listening) -> None:
         deadline_seconds = time.monotonic() + 2 * doors.IDLE_SECONDS + self._request_seconds
         # A connection that was accepted last may still be in its handshake, and is not counted yet.
-        await asyncio.sleep(POLL_SECONDS if tenure.is_stopping else HANDSHAKE_SECONDS)
+        await asyncio.sleep(POLL_SECONDS if listening.is_stopping else HANDSHAKE_SECONDS)
         while time.monotonic() < deadline_seconds:
-            passages = [
-                visit.protocol for visit in self._visits.values() if isinstance(visit.protocol, Passage)
+            connections = [
+                caller.protocol
+                for caller in self._admitted.values()
+                if isinstance(caller.protocol, ProxyConnection)
             ]
-            is_busy = any(passage.idle_since_seconds is None for passage in passages)
+            is_busy = any(connection.idle_since_seconds is None for connection in connections)
             # An idle connection is left to its next answer or its timeout, since a request may be on its way.
-            has_callers = bool(passages or self._forwards.connections)
-            if not is_busy and (tenure.is_stopping or not has_callers):
+            has_callers = bool(connections or self._forwards.connections)
+            if not is_busy and (listening.is_stopping or not has_callers):
                 return
             await asyncio.sleep(POLL_SECONDS)
 
     async def _keep_following(self) -> None:
         while True:
             self._follow_roster()
-            self._end_visits()
+            self._end_connections()
             for engine in self._engines.values():
                 engine.links.close_idle()
             await asyncio.sleep(POLL_SECONDS)
 
-    def _end_visits(self) -> None:
+    def _end_connections(self) -> None:
         """Forgets the connections that have closed, and ends those that may not go on."""
         callers = set(self._roster.content.callers)
         idle_limit_seconds = time.monotonic() - 2 * doors.IDLE_SECONDS
-        for transport, (certificate, protocol) in list(self._visits.items()):
+        for transport, (certificate, protocol) in list(self._admitted.items()):
             if isinstance(protocol, GatewayLink):
-                is_over = self._hall.is_retired  # all must ask the same door
+                is_over = self._proxy.is_retired  # all must ask the same door
             else:
                 is_over = (protocol.idle_since_seconds or float("inf")) < idle_limit_seconds
             if transport.is_closing():
-                del self._visits[transport]
+                del self._admitted[transport]
             elif is_over or certificate not in callers:
                 transport.abort()
 
@@ -154,11 +156,11 @@ class Door:
             if worker_id not in self._engines:
                 self._engines[worker_id] = Engine(Listing(worker_id, url))
             self._engines[worker_id].key = roster.engine_keys.get(worker_id, "")
-        if not self._hall.is_retired:
+        if not self._proxy.is_retired:
             self._forwards.follow(set(roster.forwards))
 
 
-class _Threshold(asyncio.Protocol):
+class _Handshake(asyncio.Protocol):
     """A connection until its handshake is over."""
 
     def __init__(self, door: Door) -> None:

@@ -15,7 +15,7 @@ from kvtierd.gateway.relay.refusals import RefusalError
 T = TypeVar("T")
 
 BODY_SECONDS: Final = 300.0
-MIN_BUFFER_BYTES: Final = 1024**3  # for the bodies of all requests together
+MIN_BUFFER_BYTES: Final = 1024**3
 LARGE_BODY_BYTES: Final = 1024**2
 TURN_SECONDS: Final = 0.02
 PAUSE_SECONDS: Final = 0.005
@@ -36,6 +36,11 @@ def plan_descriptors(limit: int, max_requests: int, *, is_disaggregated: bool) -
     running = max(1, min(max_requests, usable * 9 // 10 // (1 + links)))
     connections = usable - running * links
     return DescriptorBudget(running, max(running, connections * 9 // 10), connections)
+
+
+def size_buffer(max_body_bytes: int) -> int:
+    """Returns how many bytes the bodies of all requests may take together."""
+    return max(MIN_BUFFER_BYTES, 4 * max_body_bytes)
 
 
 class Queue:
@@ -77,7 +82,7 @@ class Bodies:
 
     def __init__(self, max_body_bytes: int) -> None:
         self._max_body_bytes = max_body_bytes
-        self._free_bytes = max(MIN_BUFFER_BYTES, 4 * max_body_bytes)
+        self._free_bytes = size_buffer(max_body_bytes)
         self._turn = asyncio.Lock()
 
     async def read(self, client: web.BaseRequest) -> bytes:

@@ -97,12 +97,20 @@ class Engine:
         self, method: bytes, target: bytes, header_lines: bytes, body: Sequence[Text], *, with_key: bool
     ) -> EngineLink:
         """Returns a link to ``give_back``. Raises ``UnreachableError`` or ``RefusalError``."""
+        link = await self.begin(method, target, header_lines, sum(map(len, body)), with_key=with_key)
+        link.write(body)
+        return link
+
+    async def begin(
+        self, method: bytes, target: bytes, header_lines: bytes, length_bytes: int, *, with_key: bool
+    ) -> EngineLink:
+        """Like ``send``, but the caller writes the body."""
         if with_key and self.links.way.door is not None:
             header_lines += b"%b: 1\r\n" % doors.KEY_HEADER
         elif with_key and self.key:
             header_lines += b"Authorization: Bearer %b\r\n" % self.key.encode()
         try:
-            link = await self.links.send(method, target, header_lines, body)
+            link = await self.links.begin(method, target, header_lines, length_bytes)
         except UnreachableError:
             self.is_unreachable = True
             raise

@@ -58,6 +58,7 @@ class EngineLink(asyncio.Protocol):
         self.is_reusable = False
         self.idle_since_seconds = 0.0
         self._owner = owner
+        self._unsent_head = b""
         self._copy: Callable[[bytes], None] | None = None
         self._parts: list[bytes] = []
         self._sink: Callable[[bytes], None] | None = None
@@ -66,10 +67,19 @@ class EngineLink(asyncio.Protocol):
         self.on_body = self._parts.append  # the parser calls it
         self._parser: httptools.HttpResponseParser | None = httptools.HttpResponseParser(self)
 
-    def send(self, head: bytes, body: Sequence[Text]) -> None:
+    def begin(self, head: bytes) -> None:
+        """Begins a request. Its head goes out with the first ``write``."""
         self.status = 0
         self.headers = []
         self.is_complete = self.has_ended = self.keeps_alive = self.is_reusable = False
+        self._unsent_head = head
+
+    def write(self, body: Sequence[Text]) -> None:
+        """Sends the request's body, or the next part of it."""
+        head = self._unsent_head
+        self._unsent_head = b""
+        if self._transport.is_closing():
+            return
         if self._owner.way.door is None or sum(map(len, body)) <= _TLS_PIECE_BYTES:
             self._transport.writelines((head, *body))
             return
@@ -225,14 +235,12 @@ class EngineLinks:
             self._idle_seconds = doors.IDLE_SECONDS  # a handshake takes longer than all else
         self._idle: list[EngineLink] = []  # the newest is last
 
-    async def send(
-        self, method: bytes, target: bytes, header_lines: bytes, body: Sequence[Text]
-    ) -> EngineLink:
-        """Returns the link, which the caller must ``give_back``. Raises ``UnreachableError`` or ``RefusalError``."""
+    async def begin(self, method: bytes, target: bytes, header_lines: bytes, length_bytes: int) -> EngineLink:
+        """Returns the link, to ``write`` to and to ``give_back``. Raises ``UnreachableError`` or ``RefusalError``."""
         link = self._take_idle() or await self._connect()
-        length_line = b"Content-Length: %d\r\n" % sum(map(len, body)) if body else b""
+        length_line = b"Content-Length: %d\r\n" % length_bytes if length_bytes else b""
         head = b"%b %b HTTP/1.1\r\n%b%b%b\r\n" % (method, target, self._own_lines, length_line, header_lines)
-        link.send(head, body)
+        link.begin(head)
         return link
 
     def keep(self, link: EngineLink) -> None:

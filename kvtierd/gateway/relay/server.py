@@ -24,9 +24,9 @@ from kvtierd.gateway.relay.engine_list import EngineList
 from kvtierd.gateway.relay.followed_file import POLL_SECONDS
 from kvtierd.gateway.relay.front import Front
 from kvtierd.gateway.relay.heap import keep_freed_memory
+from kvtierd.gateway.relay.listening import BACKLOG, Listening
 from kvtierd.gateway.relay.request_log import RequestLog
 from kvtierd.gateway.relay.shared_choice import SharedChooser
-from kvtierd.gateway.relay.tenure import BACKLOG, Tenure
 
 IDLE_SECONDS = 90.0
 JOIN_SECONDS = 15.0  # below the launcher's wait for the start
@@ -99,16 +99,16 @@ class Relay:
             await loop.create_server(clients, sock=client_socket, ssl=self._tls, backlog=BACKLOG),
             await loop.create_server(scrapers, sock=metrics_socket),
         ]
-        tenure = Tenure()
-        await tenure.serve(channel, listeners)
+        listening = Listening()
+        await listening.serve(channel, listeners)
         self._front.retire(self._read_present_keys)
         deadline_seconds = (
             time.monotonic() + IDLE_SECONDS + 2 * self._config["options"]["request_timeout_secs"]
         )
         # A connection that was accepted last may still be in its handshake, and is not counted yet.
-        await asyncio.sleep(POLL_SECONDS if tenure.is_stopping else 5 * POLL_SECONDS)
+        await asyncio.sleep(POLL_SECONDS if listening.is_stopping else 5 * POLL_SECONDS)
         # An idle connection is left to its next answer or its timeout, since a request may be on its way.
-        while self._front.active or (clients.connections and not tenure.is_stopping):
+        while self._front.active or (clients.connections and not listening.is_stopping):
             if time.monotonic() > deadline_seconds:
                 return
             self._front.follow_keys()

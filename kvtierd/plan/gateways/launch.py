@@ -259,12 +259,12 @@ def _plan_workers(
         disaggregated=disaggregated,
         workers=workers,
         excluded=excluded,
-        handover_ports=_list_handover_ports(node, engines) if disaggregated else {},
+        handover_ports=_list_handover_ports(node, engines),
     )
 
 
 def _list_handover_ports(node: NodeContext, engines: Sequence[PlannedEngine]) -> dict[str, tuple[int, ...]]:
-    """Parts without HTTP have them too."""
+    """Parts without HTTP have them too, and so has an engine that lacks its partner."""
     ports = {
         engine_id(each.settings.name): sorted(
             set(filter(None, (each.launch.bootstrap_port, *each.launch.handover_ports)))

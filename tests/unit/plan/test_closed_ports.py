@@ -71,6 +71,13 @@ def test_ranks_and_the_ports_of_handovers_are_closed_with_their_engine():
     ]
 
 
+def test_the_bootstrap_port_of_an_engine_without_its_partner_is_closed_too():
+    engines = [engine(role="prefill", nodes=["a"]), engine(name="whole", nodes=["b"])]
+    driver = FakeDriver(bootstrap_port=8998)
+    ports = list_closed_ports(*planned(driver=driver, gateway=KEY, cluster=cluster(), engine=engines))
+    assert [port.port for port in ports if port.unit == ENGINE] == [8998]
+
+
 def test_an_engine_behind_a_door_is_listed_at_its_nodes_address():
     _, node_plan = planned(gateway={}, cluster=cluster())
     worker = node_plan.gateway.workers[ENGINE]

@@ -12,7 +12,7 @@ OK: Final = b"ok"  # the launcher expects this word
 BACKLOG: Final = 4096
 
 
-class Tenure:
+class Listening:
     """Lasts until the launcher closes the channel, or until SIGTERM.
 
     Attributes:

@@ -20,15 +20,13 @@ from kvtierd.gateway.relay.routes import INFERENCE_ROUTES, MODELS_ROUTE
 _PASSED_ROUTES: Final = frozenset({
     (b"GET", b"/health"), (b"GET", MODELS_ROUTE.encode()), *((b"POST", route.encode()) for route in INFERENCE_ROUTES),
 })  # fmt: skip
-_NOT_FOR_ENGINES: Final = frozenset({
-    b"host", b"content-length", b"transfer-encoding", b"connection", b"expect", b"authorization",
-})  # fmt: skip
+_NOT_FOR_ENGINES: Final = frozenset({b"host", b"connection", b"expect", b"authorization"})
 _OWN_ANSWER: Final = b"HTTP/1.1 %d -\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%b"
 
 
 @dataclasses.dataclass(slots=True)
-class Hall:
-    """What all passages have in common.
+class ProxyState:
+    """What all connections have in common.
 
     Attributes:
         free_bytes: For the requests that have not gone on to an engine yet.
@@ -46,24 +44,26 @@ class _Request:
     engine: str = ""
     with_key: bool = False
     header_lines: list[bytes] = dataclasses.field(default_factory=list)
-    body: list[bytes] = dataclasses.field(default_factory=list)
+    length_bytes: int = 0
+    body: list[bytes] = dataclasses.field(default_factory=list)  # what has not gone on yet
 
 
-class Passage(asyncio.Protocol):
+class ProxyConnection(asyncio.Protocol):
     """One connection of an admitted gateway, with one request at a time.
 
     Attributes:
         idle_since_seconds: ``None`` while it has a request.
     """
 
-    def __init__(self, hall: Hall) -> None:
+    def __init__(self, proxy: ProxyState) -> None:
         self.idle_since_seconds: float | None = time.monotonic()
-        self._hall = hall
+        self._proxy = proxy
         self._parser: httptools.HttpRequestParser | None = httptools.HttpRequestParser(self)
         self._request = _Request()
         self._held_bytes = 0
         self._task: asyncio.Task[None] | None = None
         self._link: EngineLink | None = None
+        self._has_body = asyncio.Event()
         self._head = b""
         self._closes = False
         self._is_paused = False
@@ -71,53 +71,68 @@ class Passage(asyncio.Protocol):
 
     async def _answer(self, method: bytes, request: _Request) -> None:
         try:
-            await self._route(method, request)
+            own_answer = await self._route(method, request)
         except UnreachableError:
-            self._write_own(ENGINE_UNREACHABLE, b"{}")
+            own_answer = (ENGINE_UNREACHABLE, b"{}")
         except RefusalError as refusal:
-            self._write_own(refusal.status, refusal.body)
+            own_answer = (refusal.status, refusal.body)
         except OSError:
+            own_answer = None
             self._closes = True
-        finally:
-            self._release_bytes()
-            self._task = None
-            self.idle_since_seconds = time.monotonic()
+        if own_answer is not None:
+            await self._has_body.wait()  # or its rest could meet the gateway's next request
+            status, body = own_answer
+            self._write_start(_OWN_ANSWER % (status, len(body), body))
+        self._release_bytes()
+        self._task = None
+        self.idle_since_seconds = time.monotonic()
         if self._closes:
             self._transport.close()
 
-    async def _route(self, method: bytes, request: _Request) -> None:
+    async def _route(self, method: bytes, request: _Request) -> tuple[int, bytes] | None:
+        """Carries an engine's answer, or else returns the status and the body of the door's own."""
         route, _, _ = request.target.partition(b"?")
         asks_for_shape = route == SHAPE_ROUTE.encode()
         if (method, route) not in _PASSED_ROUTES and not asks_for_shape:
             raise RefusalError(404, "route_not_found", "the door passes only routes of inference")
         if route == b"/health" and not request.engine:
-            self._write_own(200, b"{}")
-            return
-        if (engine := self._hall.find_engine(request.engine)) is None:
+            return 200, b"{}"
+        if (engine := self._proxy.find_engine(request.engine)) is None:
             raise UnreachableError
         if asks_for_shape:
             await engine.ask_for_cards()
-            self._write_own(200, json.dumps(await engine.ask_for_shape()).encode())
-            return
+            return 200, json.dumps(await engine.ask_for_shape()).encode()
         lines = b"".join(request.header_lines)
-        link = await engine.send(method, request.target, lines, request.body, with_key=request.with_key)
-        request.body = []
-        self._release_bytes()
-        await self._carry_answer(link)
-
-    async def _carry_answer(self, link: EngineLink) -> None:
+        link = await engine.begin(
+            method, request.target, lines, request.length_bytes, with_key=request.with_key
+        )
         self._link = link
-        link.copy_to(self._write_head)
         try:
-            if self._is_paused:
-                link.pause()
-            while not link.has_ended:
-                await link.wait()
-            # So the gateway learns of a broken answer as it would from the engine.
-            self._closes |= not link.keeps_alive
+            link.copy_to(self._write_head)
+            await self._carry_body(link, request)
+            await self._carry_answer(link)
         finally:
             self._link = None
             link.give_back()
+        return None
+
+    async def _carry_body(self, link: EngineLink, request: _Request) -> None:
+        """The engine reads one piece while the next is decrypted: ``on_body`` passes the later ones on."""
+        link.write(request.body)
+        request.body = []
+        if not self._has_body.is_set():
+            link.pause()  # an early answer would let the gateway's next request meet the rest of this one
+            await self._has_body.wait()
+            link.resume()
+        self._release_bytes()
+
+    async def _carry_answer(self, link: EngineLink) -> None:
+        if self._is_paused:
+            link.pause()
+        while not link.has_ended:
+            await link.wait()
+        # So the gateway learns of a broken answer as it would from the engine.
+        self._closes |= not link.keeps_alive
 
     def _write_head(self, data: bytes) -> None:
         assert self._link is not None
@@ -127,11 +142,8 @@ class Passage(asyncio.Protocol):
             self._head = b""
             self._link.copy_to(self._write)
 
-    def _write_own(self, status: int, body: bytes) -> None:
-        self._write_start(_OWN_ANSWER % (status, len(body), body))
-
     def _write_start(self, data: bytes) -> None:
-        if self._hall.is_retired:
+        if self._proxy.is_retired:
             # A connection that closed unannounced could meet the gateway's next request.
             data = data.replace(b"\r\n", b"\r\nConnection: close\r\n", 1)
             self._closes = True
@@ -143,7 +155,7 @@ class Passage(asyncio.Protocol):
             self._transport.write(data)
 
     def _release_bytes(self) -> None:
-        self._hall.free_bytes += self._held_bytes
+        self._proxy.free_bytes += self._held_bytes
         self._held_bytes = 0
 
     # -- what the loop and the parser call
@@ -152,10 +164,10 @@ class Passage(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
 
     def data_received(self, data: bytes) -> None:
-        if self._parser is None or len(data) > self._hall.free_bytes:
+        if self._parser is None or len(data) > self._proxy.free_bytes:
             self._transport.abort()
             return
-        self._hall.free_bytes -= len(data)
+        self._proxy.free_bytes -= len(data)
         self._held_bytes += len(data)
         self.idle_since_seconds = None
         try:
@@ -167,6 +179,8 @@ class Passage(asyncio.Protocol):
         if self._task is not None:
             # The parser turns this into an error of its own.
             raise ConnectionError("a request before the last answer")
+        self._request = _Request()
+        self._has_body.clear()
 
     def on_url(self, part: bytes) -> None:
         self._request.target += part
@@ -177,16 +191,25 @@ class Passage(asyncio.Protocol):
             self._request.engine = value.decode("latin-1")
         elif key == KEY_HEADER:
             self._request.with_key = True
+        elif key == b"content-length":
+            self._request.length_bytes = int(value)
+        elif key == b"transfer-encoding":
+            raise ConnectionError("a body without a length")
         elif key not in _NOT_FOR_ENGINES:
             self._request.header_lines.append(b"%b: %b\r\n" % (name, value))
 
-    def on_body(self, part: bytes) -> None:
-        self._request.body.append(part)
-
-    def on_message_complete(self) -> None:
+    def on_headers_complete(self) -> None:
         assert self._parser is not None
         self._task = asyncio.create_task(self._answer(self._parser.get_method(), self._request))
-        self._request = _Request()
+
+    def on_body(self, part: bytes) -> None:
+        if self._link is None:
+            self._request.body.append(part)
+        else:
+            self._link.write([part])
+
+    def on_message_complete(self) -> None:
+        self._has_body.set()
 
     def pause_writing(self) -> None:
         """A slow reader holds the engine back, and fills no memory here."""
@@ -200,7 +223,7 @@ class Passage(asyncio.Protocol):
             self._link.resume()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._parser = None  # it refers to this passage, and the collector of cycles runs seldom
+        self._parser = None  # it refers to this connection, and the collector of cycles runs seldom
         self._release_bytes()
         if self._task is not None:
             self._task.cancel()  # which closes the engine's connection, so that it ends its work

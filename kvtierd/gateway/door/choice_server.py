@@ -20,7 +20,7 @@ from kvtierd.gateway.relay.choice_link import (
 MAX_MISSED_PINGS: Final = 10  # by then a gateway's own daemon takes it for hung
 
 
-class Desk:
+class ChoiceServer:
     """One chooser, and the lanes that any of the gateways knows."""
 
     def __init__(self, policy: Policy) -> None:
@@ -48,10 +48,10 @@ class Desk:
 class GatewayLink(ChoiceLink):
     """The door's end of one gateway's connection."""
 
-    def __init__(self, desk: Desk) -> None:
+    def __init__(self, choices: ChoiceServer) -> None:
         super().__init__(MAX_MISSED_PINGS)
         self.lanes: list[Lane] = []
-        self._desk = desk
+        self._choices = choices
         self._tickets: dict[int, Ticket] = {}
 
     def take(self, message: ChoiceMessage) -> None:
@@ -62,14 +62,16 @@ class GatewayLink(ChoiceLink):
         elif isinstance(message, RequestEnded):
             self._close(message.request)
         elif isinstance(message, KnownLanes):
-            self.lanes = self._desk.find_lanes(message.lanes)
-            self._desk.follow_askers()
+            self.lanes = self._choices.find_lanes(message.lanes)
+            self._choices.follow_askers()
 
     def _place(self, question: PlaceRequest) -> None:
         self._close(question.request)
         lanes = [self.lanes[index] for index in question.lanes]
         blocks = Blocks(question.hashes, question.ends, question.tokens)
-        ticket = self._tickets[question.request] = self._desk.chooser.place(lanes, blocks, question.session)
+        ticket = self._tickets[question.request] = self._choices.chooser.place(
+            lanes, blocks, question.session
+        )
         if len(lanes) > 1:
             self.send_now(LaneChosen(question.request, lanes.index(ticket.lane)))
 
@@ -78,10 +80,10 @@ class GatewayLink(ChoiceLink):
             ticket.close()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._desk.askers.add(self)
+        self._choices.askers.add(self)
         super().connection_made(transport)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._desk.askers.discard(self)
+        self._choices.askers.discard(self)
         for request in list(self._tickets):
             self._close(request)
