@@ -24,7 +24,7 @@ SEED ?=
 # Container images often set it; each of the tests' hundreds of processes would compile kvtierd again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help setup demo setup-packages setup-engines setup-ansible check check-release search test test-fast test-slow test-sim test-e2e test-cluster test-faults test-gateway test-ssd test-memcache-versions admit-memcache test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages packages-for-tests release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-gateway bench-door bench-routing bench-routing-live bench-gain bench-load bench-engines bench-guard bench-ranks bench-hangs bench-verdict lock lock-python clean
+.PHONY: help setup demo setup-packages setup-engines setup-ansible check check-release search test test-fast test-slow test-sim test-e2e test-cluster test-faults test-gateway test-ssd test-memcache-versions admit-memcache test-conf test-observe test-workload test-engines test-guide test-aisbench test-systemd test-host test-packages test-aarch64 packages packages-for-tests release lint lint-workflows coverage proto docs-checks docs-samples engine-versions model-classes bench bench-gateway bench-door bench-turns bench-routing bench-routing-live bench-gain bench-load bench-engines bench-guard bench-ranks bench-hangs bench-verdict lock lock-python clean
 .DEFAULT_GOAL := help
 
 ##@ Everyday
@@ -187,6 +187,11 @@ bench-gateway: setup  ## what the gateway costs beside 0.7.0's, SMG and nginx; l
 
 bench-door: setup  ## what door and chooser add to a request and a token, and the chooser's rate (half a minute)
 	$(BIN)/python -m bench.door
+
+bench-turns: setup  ## a team's TTFT beside another's flood, and what turns cost in throughput: simulated, and on vLLM on the CPU (seven minutes)
+	$(BIN)/python -m bench.turns
+	@$(SET_UP_ASCEND)
+	$(BIN)/python -m bench.turns_live
 
 bench-routing: setup  ## the TTFT by the gateway's rule and by two others, simulated; BENCH_ARGS="TRACE ..." (a minute)
 	$(BIN)/python -m bench.routing $(BENCH_ARGS)

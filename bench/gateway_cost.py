@@ -13,7 +13,7 @@ from typing import Final
 
 import uvloop
 
-from bench.proxies.contenders import OURS, RELEASE, SMG, Contender, Contenders, list_names
+from bench.proxies.contenders import OURS, RELEASE, SMG, WITH_KEYS, Contender, Contenders, list_names
 from bench.proxies.large_bodies import large_body_rows
 from bench.proxies.streams import MockEngines
 from bench.proxies.wire import Client, encode_chat, in_time
@@ -40,7 +40,8 @@ def make_row(
     measured = ", ".join(f"{name} {figure:.3g}" for name, figure in figures.items())
     bound = ", ".join(f"{'>=' if at_least else '<='} {ratio:g} x {name}" for name, ratio in bounds.items())
     limits = [ratio * figures[name] for name, ratio in bounds.items()]
-    holds = all(figures[OURS] >= limit if at_least else figures[OURS] <= limit for limit in limits)
+    ours = [figures[name] for name in (OURS, WITH_KEYS)]
+    holds = all(min(ours) >= limit if at_least else max(ours) <= limit for limit in limits)
     return Row(what, measured, bound, holds)
 
 

@@ -22,12 +22,13 @@ from typing import Final
 import psutil
 
 from bench.cpu import cpu_seconds
-from bench.proxies.wire import PATIENCE_SECONDS, Client, encode_chat, in_time
+from bench.proxies.wire import KEYS, PATIENCE_SECONDS, Client, encode_chat, in_time, make_key
 from kvtierd.plan.network.addresses import LOOPBACK
 from kvtierd.workload.demo import free_ports
 from tests.support import releases
 
 OURS: Final = "ours"
+WITH_KEYS: Final = "with 10,000 teams"
 RELEASE: Final = "0.7.0"
 SMG: Final = "SMG"
 NGINX: Final = "nginx"
@@ -79,7 +80,7 @@ class Contender:
 
 
 def list_names() -> list[str]:
-    return [OURS, RELEASE, SMG, *([NGINX] if shutil.which("nginx") else [])]
+    return [OURS, WITH_KEYS, RELEASE, SMG, *([NGINX] if shutil.which("nginx") else [])]
 
 
 class Contenders(contextlib.ExitStack):
@@ -125,8 +126,12 @@ class Contenders(contextlib.ExitStack):
                 _NGINX_CONFIG.format(servers=servers, host=LOOPBACK, port=port)
             )
             return [str(shutil.which("nginx")), "-p", str(directory), "-e", "stderr", "-c", "nginx.conf"]
-        python = sys.executable if name == OURS else self._release_python
-        driver = "kvtierd.gateway.driver:RelayDriver" if name == OURS else "kvtierd.gateway.smg:SmgDriver"
+        if name == WITH_KEYS:
+            (directory / "keys").touch(mode=0o600)
+            (directory / "keys").write_text("".join(f"team-{n}: {make_key(n)}\n" for n in range(KEYS)))
+        is_ours = name in {OURS, WITH_KEYS}
+        python = sys.executable if is_ours else self._release_python
+        driver = "kvtierd.gateway.driver:RelayDriver" if is_ours else "kvtierd.gateway.smg:SmgDriver"
         urls = [f"http://{LOOPBACK}:{each}" for each in engine_ports]
         writer = [python, "-I", _WRITE_CONFIG, driver, str(directory), str(port), str(metrics_port), *urls]
         argv: list[str] = json.loads(subprocess.check_output(writer, timeout=PATIENCE_SECONDS))

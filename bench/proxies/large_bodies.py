@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from bench.proxies.contenders import OURS, Contender, Contenders
+from bench.proxies.contenders import WITH_KEYS, Contender, Contenders
 from bench.proxies.streams import MockEngines
 from bench.proxies.wire import MODEL, Client
 from bench.report import Row
@@ -61,7 +61,7 @@ async def large_body_rows(engines: MockEngines) -> AsyncIterator[Row]:
             "eight at once": (8, body, b""),
         }
         with Contenders() as contenders:
-            gateway = await contenders.start(OURS, engines.ports)
+            gateway = await contenders.start(WITH_KEYS, engines.ports)
             idle_bytes = gateway.resident_bytes()
             for way, (count, sent, header_lines) in ways.items():
                 strain = await _measure_strain(engines, gateway, [sent] * count, header_lines)

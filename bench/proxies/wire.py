@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import random
 import time
 from collections.abc import Awaitable, Callable
 from typing import Final, TypeVar, cast
@@ -17,6 +18,7 @@ T = TypeVar("T")
 MODEL: Final = "m"
 CHAT: Final = b"/v1/chat/completions"
 PATIENCE_SECONDS: Final = 120
+KEYS: Final = 10_000  # each request has one of them, which most gateways ignore
 _TOKEN_MARK: Final = b"^"  # one byte, so that no read splits it
 _MODELS: Final = json.dumps({"data": [{"id": MODEL, "owned_by": "vllm"}]}).encode()
 _STREAM_HEAD: Final = (
@@ -27,6 +29,10 @@ _PAGE: Final = b"HTTP/1.1 %d -\r\nContent-Type: application/json\r\nContent-Leng
 
 def _as_chunk(data: bytes) -> bytes:
     return b"%x\r\n%b\r\n" % (len(data), data)
+
+
+def make_key(number: int) -> str:
+    return f"{number:064x}"
 
 
 def _make_event(text: bytes, finish_reason: str | None) -> bytes:
@@ -41,7 +47,11 @@ def _make_event(text: bytes, finish_reason: str | None) -> bytes:
 
 
 _TOKEN: Final = _make_event(b" wor" + _TOKEN_MARK, None)
-_END: Final = _make_event(b"", "stop") + _as_chunk(b"data: [DONE]\n\n") + _as_chunk(b"")
+_USAGE: Final = _as_chunk(
+    b'data: {"choices":[],"usage":{"prompt_tokens":1000,"completion_tokens":1,'
+    b'"prompt_tokens_details":{"cached_tokens":0}}}\n\n'
+)
+_END: Final = _make_event(b"", "stop") + _USAGE + _as_chunk(b"data: [DONE]\n\n") + _as_chunk(b"")
 
 
 class EngineConnection(asyncio.Protocol):
@@ -143,6 +153,10 @@ class Client(asyncio.Protocol):
         self._status = asyncio.get_running_loop().create_future()
         self.ttft_seconds = None
         head = b"POST %b HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n" % CHAT
+        head += b"Authorization: Bearer %b\r\nX-Request-Id: %032x\r\n" % (
+            make_key(random.randrange(KEYS)).encode(),
+            random.getrandbits(128),
+        )
         self._sent_seconds = time.perf_counter()
         self._transport.writelines((head, header_lines, b"Content-Length: %d\r\n\r\n" % len(body), body))
         return self._status

@@ -20,8 +20,9 @@ from kvtierd.settings import GatewaySettings
 def main(driver_name: str, directory: str, port: str, metrics_port: str, *urls: str) -> None:
     os.umask(0o077)
     driver = pkgutil.resolve_name(driver_name)()
+    key_file = f"{directory}/keys"  # the caller may have written it
     context = GatewayContext(
-        settings=GatewaySettings(port=int(port)),
+        settings=GatewaySettings(port=int(port), api_key_file=key_file if Path(key_file).exists() else None),
         python=sys.executable,
         metrics_port=int(metrics_port),
         conf_dir=directory,

@@ -120,7 +120,10 @@ class _Job:
 class SimulatedEngine:
     """Each step computes a chunk of the waiting prompts, and a token of each running answer."""
 
-    def __init__(self, clock: Clock, pool: Pool, block_tokens: int, role: Role = "both") -> None:
+    def __init__(
+        self, clock: Clock, pool: Pool, block_tokens: int, role: Role = "both", max_batch: int = MAX_BATCH
+    ) -> None:
+        self._max_batch = max_batch
         self.role = role
         self.block_tokens = block_tokens
         self.l1 = L1(L1_TOKENS // block_tokens)
@@ -143,6 +146,11 @@ class SimulatedEngine:
     @property
     def running_requests(self) -> int:
         return len(self._running) + len(self._prefilled)
+
+    def read_gauges(self) -> tuple[int, int, float]:
+        """Returns the running and the waiting requests, and the used share of L1. A begun prefill runs, as in vLLM."""
+        begun = int(bool(self._waiting) and self._waiting[0].ready_tokens is not None)
+        return self.running_requests + begun, self.waiting_requests - begun, self.l1.used_share
 
     def count_l1_hit_tokens(self, turn: Turn) -> int:
         return count_held(turn.prefixes, self.l1.users) * self.block_tokens
@@ -188,7 +196,7 @@ class SimulatedEngine:
             job = self._waiting[0]
             if job.ready_tokens is None:
                 has_room = self.l1.has_room(job.turn.prefixes, job.private_blocks)
-                if not has_room or self.running_requests >= MAX_BATCH:
+                if not has_room or self.running_requests >= self._max_batch:
                     break
                 job.ready_tokens, loaded_tokens = self._admit(job)
                 seconds += loaded_tokens / LOAD_TOKENS_PER_SECOND

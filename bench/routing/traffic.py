@@ -59,7 +59,7 @@ class Traffic:
         return any(len(session.turns) > 1 for session in self.sessions)
 
 
-class _TurnMaker:
+class TurnMaker:
     """Gives equal beginnings of prompts equal numbers."""
 
     def __init__(self, block_tokens: int) -> None:
@@ -91,7 +91,7 @@ class _TurnMaker:
 def generate(requests: int, seed: int = 1) -> Traffic:
     """Returns dialogues under a few system prompts. Most begin with a short text, and some with a long document."""
     rng = random.Random(seed)
-    maker = _TurnMaker(MOONCAKE_BLOCK_TOKENS)
+    maker = TurnMaker(MOONCAKE_BLOCK_TOKENS)
     sessions: list[Session] = []
     while len(sessions) < requests:
         dialogue = len(sessions)
@@ -111,7 +111,7 @@ def generate(requests: int, seed: int = 1) -> Traffic:
 def read_mooncake(file: Path, requests: int | None = None) -> Traffic:
     """Reads the first lines of a trace with ``timestamp``, ``input_length``, ``output_length`` and ``hash_ids``."""
     rng = random.Random(1)
-    maker = _TurnMaker(MOONCAKE_BLOCK_TOKENS)
+    maker = TurnMaker(MOONCAKE_BLOCK_TOKENS)
     sessions = []
     with file.open() as lines:
         for row in map(json.loads, itertools.islice(lines, requests)):
@@ -127,7 +127,7 @@ def read_agents(directory: Path, requests: int | None = None, half: Half | None 
     middle = len(files) // 2
     files = {None: files, "first": files[:middle], "second": files[middle:]}[half]
     rng = random.Random(1)
-    maker = _TurnMaker(AGENT_BLOCK_TOKENS)
+    maker = TurnMaker(AGENT_BLOCK_TOKENS)
     sessions = []
     count = 0
     for file in files:
@@ -140,7 +140,7 @@ def read_agents(directory: Path, requests: int | None = None, half: Half | None 
     return Traffic(name, AGENT_BLOCK_TOKENS, sessions)
 
 
-def _read_agent(file: Path, maker: _TurnMaker) -> list[Turn]:
+def _read_agent(file: Path, maker: TurnMaker) -> list[Turn]:
     """A file's ids mean nothing in another. So tools of one length are taken to be the same tools."""
     session = json.loads(file.read_bytes())
     ids_per_block = AGENT_BLOCK_TOKENS // session["block_size"]

@@ -24,7 +24,6 @@ Passes = Generator[None, None, T]
 MAX_MEMBERS: Final = 10_000
 REPLACED_BYTES: Final = 4 * 1024**2  # in one pass
 MAX_SMALL_BYTES: Final = 65_536
-_NULL: Final = msgspec.Raw(b"null")
 _BEFORE_VALUE: Final = re.compile(rb'\s*+[{,]\s*+(?P<name>"(?>(?:[^"\\]++|\\.)*)")\s*+:\s*+')
 # What Python's parser takes and msgspec refuses, and for each a text of the same length that it takes.
 _EXTENSIONS: Final = (
@@ -66,14 +65,20 @@ class FieldReader:
         return finish(self.read_in_passes(text))
 
     def read_in_passes(self, text: Text) -> Passes[dict[str, memoryview]]:
+        return without_nulls((yield from self.read_with_nulls(text)))
+
+    def read_with_nulls(self, text: Text) -> Passes[dict[str, memoryview]]:
         yield
         try:
-            return {name: memoryview(value) for name, value in self._decode(text).items() if value != _NULL}
+            return {name: memoryview(value) for name, value in self._decode(text).items()}
         except (msgspec.DecodeError, RecursionError):
             members = yield from list_members(text)
         view = memoryview(text)
-        found = {each.name: view[each.value_start : each.end] for each in members if each.name in self._names}
-        return {name: value for name, value in found.items() if not starts_with(value, b"null")}
+        return {each.name: view[each.value_start : each.end] for each in members if each.name in self._names}
+
+
+def without_nulls(fields: Mapping[str, memoryview]) -> dict[str, memoryview]:
+    return {name: value for name, value in fields.items() if not starts_with(value, b"null")}
 
 
 def starts_with(value: Text, start: bytes) -> bool:
@@ -149,7 +154,19 @@ def replace_fields(text: Text, members: Sequence[Member], changes: Mapping[str, 
     for member in members:
         if member.name not in changes:
             pieces += (b",", view[member.start : member.end])
+    pieces += _encode_members(changes)
+    return [b"{", *pieces[1:], b"}"]
+
+
+def append_fields(text: bytes, changes: Mapping[str, Text | None]) -> list[Text]:
+    """Does the same without a pass over the text, for an object that has some fields, and none of these."""
+    return [memoryview(text)[: text.rindex(b"}")], b"".join([*_encode_members(changes), b"}"])]
+
+
+def _encode_members(changes: Mapping[str, Text | None]) -> list[Text]:
+    """Each has a comma before it."""
+    pieces: list[Text] = []
     for name, value in changes.items():
         if value is not None:
             pieces += (b",", b'"%b":' % name.encode(), value)
-    return [b"{", *pieces[1:], b"}"]
+    return pieces

@@ -52,6 +52,7 @@ def render(reply: pb.ClusterStatusReply) -> RenderableType:
 
     from kvtierd.cli.console import FittedTable, styled_text
     from kvtierd.cli.model_table import model_table
+    from kvtierd.cli.team_table import team_table
 
     nodes = list(reply.nodes)
     if len(nodes) > MAX_ROWS:
@@ -69,6 +70,9 @@ def render(reply: pb.ClusterStatusReply) -> RenderableType:
     head = styled_text(_format_headline(reply), ("  EMULATED" if reply.emulated else "", "bold magenta"))
     parts: list[RenderableType] = [head]
     parts += ["", model_table(reply.models)] if reply.models else []
+    parts += ["", team_table(reply.teams[:MAX_ROWS])] if reply.teams else []
+    if further_teams := reply.teams[MAX_ROWS:]:
+        parts.append(f"and {len(further_teams)} more with fewer tokens; --json lists them")
     parts += ["", table]
     if hidden := nodes[MAX_ROWS:]:
         unwell = sum(bool(_problems_to_show(node)) for node in hidden)

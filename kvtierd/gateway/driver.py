@@ -14,7 +14,17 @@ from pathlib import Path
 from typing import Any
 
 from kvtierd.gateway.ranks import rank_id
-from kvtierd.gateway.relay.metric_names import HEALTH, ID_LABEL, IN_FLIGHT, QUEUE_TIMEOUT, RESPONSES, RETRIES
+from kvtierd.gateway.relay.metric_names import (
+    HEALTH,
+    ID_LABEL,
+    IN_FLIGHT,
+    LOST_HITS,
+    QUEUE_TIMEOUT,
+    RESPONSES,
+    RETRIES,
+    TEAM_COUNTS,
+    name_team_metric,
+)
 from kvtierd.plan.engine import API_VERSION
 from kvtierd.plan.gateway import GatewayContext, GatewayLaunch, GatewayObservation, Worker, WorkerState
 from kvtierd.plan.model import FileSpec, HttpCall, StopPolicy
@@ -72,7 +82,7 @@ class RelayDriver:
 
     def observe(self, metrics_text: str) -> GatewayObservation:
         """Parses the relay's metrics. A missing series counts as 0. Raises ``ValueError`` if all are missing."""
-        samples = read_samples(metrics_text, (RESPONSES, RETRIES, IN_FLIGHT, HEALTH))
+        samples = read_samples(metrics_text, (RESPONSES, RETRIES, IN_FLIGHT, HEALTH, LOST_HITS))
         if not samples:
             raise ValueError("no metrics of the gateway")
         responses = Counter[str]()
@@ -91,7 +101,18 @@ class RelayDriver:
             healthy_workers=sum(sample.value == 1 for sample in samples.get(HEALTH, ())),
             responses=responses,
             model_responses=by_model,
+            team_counts=_read_team_counts(metrics_text),
+            lost_hits={each.labels.get("engine", ""): int(each.value) for each in samples.get(LOST_HITS, ())},
         )
+
+
+def _read_team_counts(metrics_text: str) -> dict[tuple[str, str], dict[str, float]]:
+    counts = {name_team_metric(count): count for count in TEAM_COUNTS}
+    rows: dict[tuple[str, str], dict[str, float]] = defaultdict(dict)
+    for metric, samples in read_samples(metrics_text, counts).items():
+        for labels, value in samples:
+            rows[labels.get("team", ""), labels.get("model", "")][counts[metric]] = value
+    return rows
 
 
 def _response_status(labels: Mapping[str, str]) -> str:

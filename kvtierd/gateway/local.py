@@ -416,6 +416,8 @@ class LocalGateway:
             behind_doors=behind_doors,
             local_urls=local_urls,
             direct_urls=sorted(nodes.keys() - behind_doors.keys() - local_urls.keys()),
+            max_running_requests={each.url: each.max_running_requests for each in workers},
+            reporting_cached_tokens=[each.url for each in workers if each.reports_cached_tokens],
         )
         spec = self._node.plan.unit(plan.unit or "") if self._node.plan is not None else None
         user = spec.user if spec is not None else None

@@ -67,4 +67,5 @@ class GatewayScraper:
             failed=self._counters.total("failed"),
             rejected=self._counters.total("rejected"),
             retries=self._counters.total("retries"),
+            team_counts=self._latest.team_counts,
         )

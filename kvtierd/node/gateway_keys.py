@@ -1,16 +1,17 @@
 """Remembers which keys and certificate the gateway was started with, and notices when their files are replaced.
 
-Their digests stay out of the plan, which is shown, sent to peers and kept for rollbacks. No copy of a key is kept.
+Their digests stay out of the plan, which is shown, sent to peers and kept for rollbacks. No copy of a key is stored.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import functools
 from collections.abc import Awaitable, Callable, Sequence
 
-from kvtierd.base.secrets.client_keys import digest_key, find_sleeping_lines
+from kvtierd.base.secrets.client_keys import digest_key, find_sleeping_lines, parse_client_keys
 from kvtierd.base.secrets.old_key_lines import find_old_lines
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import GATEWAY_ACCESS
@@ -71,6 +72,7 @@ class GatewayKeys:
         self._note = ""
         self._old_lines = find_old_lines(node.state_dir)
         self._sleeping_lines: list[int] = []
+        self._doubts: Sequence[str] = ()
 
     def notes(self) -> list[str]:
         """Returns what the last ``refresh`` found: files that the running gateway lacks, and lines that are no keys."""
@@ -82,6 +84,8 @@ class GatewayKeys:
                 f"in {gateway.api_key_file}, lines from before the upgrade are no keys, as they were none then: {numbers};"
                 " remove each, or give it a new name as in NAME: KEY, and run kvtierctl apply"
             )
+        if self._doubts and gateway is not None:
+            notes.append(f"in {gateway.api_key_file}, {self._doubts[0]}; a new gateway takes no key from it")
         return notes
 
     def digest_of_keys_in_force(self) -> str:
@@ -146,6 +150,9 @@ class GatewayKeys:
         texts = {name: await asyncio.to_thread(read, path) for name, path in key_files(gateway).items()}
         if gateway == self._node.settings.gateway:
             self._sleeping_lines = find_sleeping_lines(texts.get(API_KEY) or "", self._old_lines)
+            self._doubts = ()
+            with contextlib.suppress(ValueError):  # a replaced file has its own note
+                self._doubts = parse_client_keys(texts.get(API_KEY) or "", self._old_lines).doubts
         return access_from(gateway, texts, self._old_lines)
 
     async def _read_in_time(self, gateway: GatewaySettings) -> GatewayAccess:

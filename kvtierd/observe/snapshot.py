@@ -350,6 +350,7 @@ class GatewaySnapshot:
         up: It runs, and its last scrape succeeded.
         problem: Why the scrape fails, or "".
         requests, failed, rejected, retries: Totals; see ``GatewayObservation``.
+        team_counts: As there, since the start of the gateway's server.
     """
 
     unit: str
@@ -363,6 +364,7 @@ class GatewaySnapshot:
     rejected: int | None = None
     retries: int | None = None
     models: tuple[ModelWorkers, ...] = ()
+    team_counts: Mapping[tuple[str, str], Mapping[str, float]] = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

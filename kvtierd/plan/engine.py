@@ -69,6 +69,11 @@ ENGINE_BASE_ENV: Final[Mapping[str, str]] = {
 }
 """The minimal environment of a Python engine; a launch's ``env`` inherits nothing."""
 
+MEDIA_DOMAINS_OPTION: Final = "allowed-media-domains"
+"""The option with which vLLM and SGLang fetch media only from some domains."""
+NO_MEDIA_DOMAIN: Final = "none-until-args.allowed-media-domains-is-set.invalid"
+"""Its value for none, since an empty list allows all. The engines quote it in their refusals."""
+
 
 class PrefillEngine(Record):
     """The first prefill engine of a plugin in the settings, with its first node, that node's address and its ``env``."""
@@ -234,6 +239,9 @@ class EngineLaunch(Record):
             ``kv_transfer_params`` as vLLM does, ``bootstrap`` as SGLang does, or empty if it cannot.
         handover_ports: Where engines of the other role connect to it, besides ``bootstrap_port``. Behind a gateway, the
             packet filter closes them to all but the cluster's units.
+        max_running_requests: How many one data-parallel rank works on at once; 0 if that is not known. With it, the
+            gateway keeps a team's further requests out of the engine's own queue.
+        reports_cached_tokens: Its answers count the cached tokens whenever there are some.
         serves_http: ``False`` for a part without an HTTP interface, such as the headless follower of a multi-host engine.
         clients: The MemCache ranks that it opens (``init_bm=False`` has none). ``None``: one a device, and at least one.
         follows_conf: All its MemCache clients are full ones and read ``local_conf_path`` themselves, so it follows new
@@ -274,6 +282,8 @@ class EngineLaunch(Record):
     rank_of: str = ""
     unprinted_secrets: tuple[str, ...] = ()
     handover_ports: tuple[int, ...] = ()
+    max_running_requests: int = Field(default=0, ge=0, lt=2**32)
+    reports_cached_tokens: bool = False
 
 
 class EmbeddingApi(Record):

@@ -97,6 +97,8 @@ class GatewayObservation(Record):
         responses: ``requests`` by HTTP status, such as "200" or "4xx".
         model_responses: Those of them for which the gateway knows the model, by its served name.
         model_requests: The requests that have arrived for each model. They tell whose the other server errors are.
+        team_counts: By team and model, the counts that ``kvtierd_team_*`` exports, such as "prompt_tokens".
+        lost_hits: By ``NODE/ENGINE``, how many expected hits it has lacked in a row.
     """
 
     requests: int | None = None
@@ -108,6 +110,8 @@ class GatewayObservation(Record):
     responses: dict[str, int] | None = None
     model_responses: dict[str, dict[str, int]] | None = None
     model_requests: dict[str, int] | None = None
+    team_counts: dict[tuple[str, str], dict[str, float]] = Field(default_factory=dict)
+    lost_hits: dict[str, int] = Field(default_factory=dict)
 
 
 class GatewayDriver(Protocol):

@@ -637,6 +637,7 @@ class Worker(Record):
         rank_ports: If each data-parallel rank has a server of its own: their ports, the first of which is that of ``url``.
             A gateway's driver then gets one worker for each.
         on_loopback: It listens only there. Its node's door opens ``url`` for a gateway that cannot use doors.
+        max_running_requests, reports_cached_tokens: As in its ``EngineLaunch``.
     """
 
     id: str
@@ -649,6 +650,8 @@ class Worker(Record):
     handover: Handover = ""
     rank_ports: tuple[int, ...] = ()
     on_loopback: bool = Field(default=False, exclude_if=lambda value: not value)
+    max_running_requests: int = Field(default=0, exclude_if=lambda value: not value)
+    reports_cached_tokens: bool = Field(default=False, exclude_if=lambda value: not value)
 
 
 class GatewayPlan(Record):

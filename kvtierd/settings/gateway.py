@@ -75,10 +75,13 @@ class GatewaySettings(Section):
         1024, ge=1, le=1_000_000, description="requests served at once; further ones wait in the queue"
     )
     queue_size: int = Field(
-        1024, ge=0, le=1_000_000, description="requests that may wait; further ones get status 429"
+        1024,
+        ge=0,
+        le=1_000_000,
+        description="requests that may wait beyond max_requests; then the longest line gets 429",
     )
     queue_timeout: Duration = Field(
-        60.0, gt=0, description="how long a request may wait in the queue", examples=["60s"]
+        60.0, gt=0, description="how long a request of the longest line may wait there", examples=["60s"]
     )
     request_timeout: Duration = Field(
         1800.0,

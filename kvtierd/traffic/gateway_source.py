@@ -23,6 +23,7 @@ from kvtierd.traffic.counts import (
 )
 from kvtierd.traffic.figures import add_outage
 from kvtierd.traffic.outage import QUIET_SECONDS, OutageWatch, ServiceRecord
+from kvtierd.traffic.teams import TeamTraffic
 
 
 @dataclasses.dataclass(slots=True)
@@ -87,6 +88,7 @@ class GatewayTraffic:
 
     def __init__(self, node: str, records: Iterable[ServiceRecord], now_seconds: float) -> None:
         self.watches = {record.model: OutageWatch(record, now_seconds) for record in records}
+        self.teams = TeamTraffic()
         self._node = node
         self._models: Mapping[str, ModelEngines] = {}
         self._responses: dict[str, RecentCounts[str]] = {}
@@ -103,6 +105,7 @@ class GatewayTraffic:
         # During a restart in place, either process may have answered.
         if last is None or last[0] != instance:
             return
+        self.teams.add_increase(at_seconds, last[1], observation)
         rows = responses_by_model(last[1], observation, self.watches.keys() - {NO_MODEL})
         for model, responses in rows.items():
             self._responses.setdefault(model, RecentCounts()).add(at_seconds, responses)

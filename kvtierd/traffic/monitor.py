@@ -34,6 +34,7 @@ from kvtierd.traffic.counts import (
 from kvtierd.traffic.figures import add_outage, model_rows, problem_of
 from kvtierd.traffic.gateway_source import GatewayTraffic, can_replace, engines_by_model
 from kvtierd.traffic.outage import FORGET_SECONDS, OutageWatch, ServiceRecord
+from kvtierd.traffic.teams import describe_lost_hits
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import placeholder_spec
 
@@ -92,6 +93,7 @@ class TrafficMonitor:
         self._last_plan: NodePlan | None = None
         self._next_save_seconds = 0.0
         self._reported: set[str] = set()
+        self._lost_hits: list[Problem] = []
 
     # -- the round
 
@@ -213,6 +215,7 @@ class TrafficMonitor:
             self._gateway_source = GatewayTraffic(node.name, (), now_seconds) if url else None
         self._gateway_url = url
         source = self._gateway_source
+        self._lost_hits = []
         if source is None or plan.gateway is None:
             local.traffic = None
             return
@@ -221,6 +224,7 @@ class TrafficMonitor:
         observation = self.gateway_scraper.observation_of(instance)
         if instance is not None and observation is not None:
             source.add_scrape(now_seconds, instance, observation)
+            self._lost_hits = list(describe_lost_hits(observation))
         if instance is not None and local.routed is None:
             return  # a new daemon has yet to ask the gateway, and must not take its engines for lost
         retired = {name for report in local.reports.values() for name in report.retired_names}
@@ -331,7 +335,12 @@ class TrafficMonitor:
 
     def gateway_figures(self) -> Traffic | None:
         """Returns the last minute's traffic and the outages of this node's gateway; ``None`` if none runs."""
-        return self._gateway.local.traffic
+        if self._gateway.local.traffic is None or self._gateway_source is None:
+            return None
+        # The teams are added only here, since the rest goes to every peer every few seconds.
+        traffic = Traffic(teams=self._gateway_source.teams.list_rows(monotonic_seconds()))
+        traffic.MergeFrom(self._gateway.local.traffic)
+        return fit(traffic)
 
     def table(self) -> list[pb.ModelTraffic]:
         """Returns the last minute's traffic with a row for each model, from all gateways and this node's engines."""
@@ -350,8 +359,8 @@ class TrafficMonitor:
         return list(by_model.values())
 
     def problems(self) -> list[Problem]:
-        """Returns each outage whose clients still fail."""
-        return [problem_of(outage) for outage in self.outages() if outage.is_current]
+        """Returns each outage whose clients still fail, and each engine that lacks the expected hits."""
+        return [*(problem_of(outage) for outage in self.outages() if outage.is_current), *self._lost_hits]
 
     def is_outage_suspected(self, models: Collection[str] | None) -> bool:
         """Returns whether one of these models (``None``: any) may have an outage at this node's gateway or engines."""

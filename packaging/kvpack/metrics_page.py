@@ -41,6 +41,7 @@ SECTIONS: Final[Mapping[str, str]] = {
     "The pool": "pool",
     "SSDs": "ssd",
     "The gateway": "gateway",
+    "The teams": "team",
     "The host and its NPUs": "host npu",
     "The cluster": "cluster peer",
 }
@@ -54,6 +55,9 @@ REMARKS: Final[Mapping[str, str]] = {
     "SSDs": "Each node exports its own disks.",
     "The gateway": "These exist only where a gateway runs. kvtierd scrapes it every 5 s; what it answers after its last"
     " scrape before a restart is not counted.",
+    "The teams": "Each gateway counts its own requests, so sum over the nodes. `team` is the name of a key. A gateway counts"
+    " 1,000 pairs of team and model, and further teams as `(other)`; its log has them all."
+    " [Teams](teams.md#why-a-request-missed) explains the reasons of a miss.",
     "The cluster": "`kvtierd_cluster_*` exist only in a cluster, and `kvtierd_peer_*` only on the master.",
 }
 # The first label of a group of metrics -> what the group's limit counts.

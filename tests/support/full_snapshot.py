@@ -103,7 +103,8 @@ def snapshot(**more):
                                3072.0 * GIB, 86400.0, True, 7, 412.0, "", True, True, 0),),
         "curve": PoolCurve("", 64 * 1024**3, tuple(n / (n + 10) for n in range(33)), 2.5),
         "gateway": GatewaySnapshot("kvtier-gateway-main", "http://127.0.0.1:8080", True, "", 2, 5, 9876, 3, 4, 6,
-                                   (ModelWorkers("chat", "both", 2), ModelWorkers("code", "both", 0))),
+                                   (ModelWorkers("chat", "both", 2), ModelWorkers("code", "both", 0)),
+                                   {("search", "chat"): {"requests": 9, "prompt_tokens": 900, "new_misses": 2}}),
     }  # fmt: skip
     return Snapshot(**(figures | more))
 

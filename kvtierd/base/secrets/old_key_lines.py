@@ -30,5 +30,6 @@ def find_old_lines(state_dir: Path) -> OldLines:
 
 
 def read_last_client_key(state_dir: Path, key_file: str) -> str:
-    """Returns a key that this node's gateway takes from the file. Raises ``OSError`` or ``ValueError``."""
-    return read_client_keys(key_file, find_old_lines(state_dir))[-1].key
+    """Returns a key of this node's gateway, if possible one for all models. Raises ``OSError`` or ``ValueError``."""
+    keys = read_client_keys(key_file, find_old_lines(state_dir)).keys
+    return ([each for each in keys if not each.models] or keys)[-1].key

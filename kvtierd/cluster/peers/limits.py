@@ -124,7 +124,16 @@ LIMITS: Final[dict[str, dict[str, Limit]]] = {
         ("model", "weights", "image", "image_digest", "options"), _LINE
     ),
     "NodeSummary.TierCounts": {"query_tokens": _TOKENS, "hit_tokens": _TOKENS},
-    "Traffic": {"models": Limit(items=MAX_MODELS), "outages": Limit(items=MAX_MODELS)},
+    "Traffic": {
+        "models": Limit(items=MAX_MODELS),
+        "outages": Limit(items=MAX_MODELS),
+        "teams": Limit(items=128),
+    },
+    "Traffic.Team": {
+        "team": Limit(chars=64),
+        "model": Limit(chars=MAX_SERVED_NAME_CHARS),
+        "counts": Limit(items=32, chars=32, impossible_above=_MAX_REQUESTS),
+    },
     "Traffic.Model": {
         "model": Limit(chars=MAX_SERVED_NAME_CHARS),
         "engines": _ENGINE_COUNT,

@@ -360,7 +360,23 @@ class ProofFacts(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., verdict: _Optional[str] = ..., detail: _Optional[str] = ..., key_digest: _Optional[str] = ..., seed: _Optional[int] = ..., length: _Optional[int] = ...) -> None: ...
 
 class Traffic(_message.Message):
-    __slots__ = ("models", "outages")
+    __slots__ = ("models", "outages", "teams")
+    class Team(_message.Message):
+        __slots__ = ("team", "model", "counts")
+        class CountsEntry(_message.Message):
+            __slots__ = ("key", "value")
+            KEY_FIELD_NUMBER: _ClassVar[int]
+            VALUE_FIELD_NUMBER: _ClassVar[int]
+            key: str
+            value: float
+            def __init__(self, key: _Optional[str] = ..., value: _Optional[float] = ...) -> None: ...
+        TEAM_FIELD_NUMBER: _ClassVar[int]
+        MODEL_FIELD_NUMBER: _ClassVar[int]
+        COUNTS_FIELD_NUMBER: _ClassVar[int]
+        team: str
+        model: str
+        counts: _containers.ScalarMap[str, float]
+        def __init__(self, team: _Optional[str] = ..., model: _Optional[str] = ..., counts: _Optional[_Mapping[str, float]] = ...) -> None: ...
     class Model(_message.Message):
         __slots__ = ("model", "ready_engines", "engines", "has_responses", "responses", "ttft_bounds_seconds", "ttft_counts")
         class ResponsesEntry(_message.Message):
@@ -404,9 +420,11 @@ class Traffic(_message.Message):
         def __init__(self, model: _Optional[str] = ..., failure: _Optional[str] = ..., text: _Optional[str] = ..., problem: _Optional[_Union[NodeSummary.Problem, _Mapping]] = ..., changed_nodes: _Optional[_Iterable[str]] = ..., change_age_seconds: _Optional[float] = ..., is_current: _Optional[bool] = ...) -> None: ...
     MODELS_FIELD_NUMBER: _ClassVar[int]
     OUTAGES_FIELD_NUMBER: _ClassVar[int]
+    TEAMS_FIELD_NUMBER: _ClassVar[int]
     models: _containers.RepeatedCompositeFieldContainer[Traffic.Model]
     outages: _containers.RepeatedCompositeFieldContainer[Traffic.Outage]
-    def __init__(self, models: _Optional[_Iterable[_Union[Traffic.Model, _Mapping]]] = ..., outages: _Optional[_Iterable[_Union[Traffic.Outage, _Mapping]]] = ...) -> None: ...
+    teams: _containers.RepeatedCompositeFieldContainer[Traffic.Team]
+    def __init__(self, models: _Optional[_Iterable[_Union[Traffic.Model, _Mapping]]] = ..., outages: _Optional[_Iterable[_Union[Traffic.Outage, _Mapping]]] = ..., teams: _Optional[_Iterable[_Union[Traffic.Team, _Mapping]]] = ...) -> None: ...
 
 class Replica(_message.Message):
     __slots__ = ("unit", "services", "serving", "served_name", "role", "has_process", "runs_old")
@@ -1008,7 +1026,7 @@ class ReportWorkersRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., engines: _Optional[_Iterable[_Union[ReportedEngine, _Mapping]]] = ..., retired_names: _Optional[_Iterable[str]] = ..., door: _Optional[_Union[ReportWorkersRequest.Door, _Mapping]] = ..., is_door_only: _Optional[bool] = ...) -> None: ...
 
 class ReportedEngine(_message.Message):
-    __slots__ = ("unit", "instance", "listing", "reason", "id", "url", "model", "role", "bootstrap_port", "local_only", "served_name", "handover", "rank_ports", "is_headless", "api_key", "lacks_pool")
+    __slots__ = ("unit", "instance", "listing", "reason", "id", "url", "model", "role", "bootstrap_port", "local_only", "served_name", "handover", "rank_ports", "is_headless", "api_key", "lacks_pool", "max_running_requests", "reports_cached_tokens")
     UNIT_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     LISTING_FIELD_NUMBER: _ClassVar[int]
@@ -1025,6 +1043,8 @@ class ReportedEngine(_message.Message):
     IS_HEADLESS_FIELD_NUMBER: _ClassVar[int]
     API_KEY_FIELD_NUMBER: _ClassVar[int]
     LACKS_POOL_FIELD_NUMBER: _ClassVar[int]
+    MAX_RUNNING_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    REPORTS_CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     unit: str
     instance: str
     listing: str
@@ -1041,7 +1061,9 @@ class ReportedEngine(_message.Message):
     is_headless: bool
     api_key: str
     lacks_pool: bool
-    def __init__(self, unit: _Optional[str] = ..., instance: _Optional[str] = ..., listing: _Optional[str] = ..., reason: _Optional[str] = ..., id: _Optional[str] = ..., url: _Optional[str] = ..., model: _Optional[str] = ..., role: _Optional[str] = ..., bootstrap_port: _Optional[int] = ..., local_only: _Optional[bool] = ..., served_name: _Optional[str] = ..., handover: _Optional[str] = ..., rank_ports: _Optional[_Iterable[int]] = ..., is_headless: _Optional[bool] = ..., api_key: _Optional[str] = ..., lacks_pool: _Optional[bool] = ...) -> None: ...
+    max_running_requests: int
+    reports_cached_tokens: bool
+    def __init__(self, unit: _Optional[str] = ..., instance: _Optional[str] = ..., listing: _Optional[str] = ..., reason: _Optional[str] = ..., id: _Optional[str] = ..., url: _Optional[str] = ..., model: _Optional[str] = ..., role: _Optional[str] = ..., bootstrap_port: _Optional[int] = ..., local_only: _Optional[bool] = ..., served_name: _Optional[str] = ..., handover: _Optional[str] = ..., rank_ports: _Optional[_Iterable[int]] = ..., is_headless: _Optional[bool] = ..., api_key: _Optional[str] = ..., lacks_pool: _Optional[bool] = ..., max_running_requests: _Optional[int] = ..., reports_cached_tokens: _Optional[bool] = ...) -> None: ...
 
 class ReportWorkersReply(_message.Message):
     __slots__ = ("routed", "excluded", "running", "problem", "counts", "traffic", "certificate", "way")

@@ -308,7 +308,7 @@ class ClusterTier(_message.Message):
     def __init__(self, name: _Optional[str] = ..., query_tokens: _Optional[int] = ..., hit_tokens: _Optional[int] = ..., hit_rate: _Optional[float] = ...) -> None: ...
 
 class ClusterStatusReply(_message.Message):
-    __slots__ = ("cluster", "mode", "master", "epoch", "nodes", "tiers", "pool_capacity_bytes", "pool_used_bytes", "at", "notes", "emulated", "models", "pool_evicted_keys", "pool_evicted_keys_age_seconds")
+    __slots__ = ("cluster", "mode", "master", "epoch", "nodes", "tiers", "pool_capacity_bytes", "pool_used_bytes", "at", "notes", "emulated", "models", "teams", "pool_evicted_keys", "pool_evicted_keys_age_seconds")
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     MASTER_FIELD_NUMBER: _ClassVar[int]
@@ -321,6 +321,7 @@ class ClusterStatusReply(_message.Message):
     NOTES_FIELD_NUMBER: _ClassVar[int]
     EMULATED_FIELD_NUMBER: _ClassVar[int]
     MODELS_FIELD_NUMBER: _ClassVar[int]
+    TEAMS_FIELD_NUMBER: _ClassVar[int]
     POOL_EVICTED_KEYS_FIELD_NUMBER: _ClassVar[int]
     POOL_EVICTED_KEYS_AGE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     cluster: str
@@ -335,9 +336,10 @@ class ClusterStatusReply(_message.Message):
     notes: _containers.RepeatedScalarFieldContainer[str]
     emulated: bool
     models: _containers.RepeatedCompositeFieldContainer[ModelTraffic]
+    teams: _containers.RepeatedCompositeFieldContainer[TeamTraffic]
     pool_evicted_keys: int
     pool_evicted_keys_age_seconds: float
-    def __init__(self, cluster: _Optional[str] = ..., mode: _Optional[str] = ..., master: _Optional[str] = ..., epoch: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[ClusterTier, _Mapping]]] = ..., pool_capacity_bytes: _Optional[int] = ..., pool_used_bytes: _Optional[int] = ..., at: _Optional[float] = ..., notes: _Optional[_Iterable[str]] = ..., emulated: _Optional[bool] = ..., models: _Optional[_Iterable[_Union[ModelTraffic, _Mapping]]] = ..., pool_evicted_keys: _Optional[int] = ..., pool_evicted_keys_age_seconds: _Optional[float] = ...) -> None: ...
+    def __init__(self, cluster: _Optional[str] = ..., mode: _Optional[str] = ..., master: _Optional[str] = ..., epoch: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., tiers: _Optional[_Iterable[_Union[ClusterTier, _Mapping]]] = ..., pool_capacity_bytes: _Optional[int] = ..., pool_used_bytes: _Optional[int] = ..., at: _Optional[float] = ..., notes: _Optional[_Iterable[str]] = ..., emulated: _Optional[bool] = ..., models: _Optional[_Iterable[_Union[ModelTraffic, _Mapping]]] = ..., teams: _Optional[_Iterable[_Union[TeamTraffic, _Mapping]]] = ..., pool_evicted_keys: _Optional[int] = ..., pool_evicted_keys_age_seconds: _Optional[float] = ...) -> None: ...
 
 class SwitchoverRequest(_message.Message):
     __slots__ = ("node", "wait_seconds", "max_wait_seconds", "user")
@@ -837,6 +839,35 @@ class ProblemRecord(_message.Message):
     cluster_wide: bool
     text: str
     def __init__(self, code: _Optional[str] = ..., message: _Optional[str] = ..., cause: _Optional[str] = ..., hint: _Optional[str] = ..., unit: _Optional[str] = ..., subject: _Optional[str] = ..., cluster_wide: _Optional[bool] = ..., text: _Optional[str] = ...) -> None: ...
+
+class TeamTraffic(_message.Message):
+    __slots__ = ("team", "model", "requests", "prompt_tokens", "cached_tokens", "generated_tokens", "mean_wait_seconds", "mean_ttft_seconds", "misses")
+    class MissesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: int
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    TEAM_FIELD_NUMBER: _ClassVar[int]
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    GENERATED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    MEAN_WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    MEAN_TTFT_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    MISSES_FIELD_NUMBER: _ClassVar[int]
+    team: str
+    model: str
+    requests: int
+    prompt_tokens: int
+    cached_tokens: int
+    generated_tokens: int
+    mean_wait_seconds: float
+    mean_ttft_seconds: float
+    misses: _containers.ScalarMap[str, int]
+    def __init__(self, team: _Optional[str] = ..., model: _Optional[str] = ..., requests: _Optional[int] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., generated_tokens: _Optional[int] = ..., mean_wait_seconds: _Optional[float] = ..., mean_ttft_seconds: _Optional[float] = ..., misses: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class ModelTraffic(_message.Message):
     __slots__ = ("model", "gateway", "ready_engines", "engines", "source", "requests", "failures", "ttft_p50_seconds", "ttft_p95_seconds", "outage")

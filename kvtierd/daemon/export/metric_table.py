@@ -16,6 +16,7 @@ from kvtierd.base.events import Event
 from kvtierd.base.problems import Problem, distinct_lines
 from kvtierd.cluster.membership import ClusterState
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.gateway.relay.metric_names import MISS_REASONS, name_miss_count
 from kvtierd.node.stores.hit_proofs import ProofVerdict
 from kvtierd.observe.benefit import VERDICTS
 from kvtierd.observe.snapshot import (
@@ -159,6 +160,18 @@ def _gateway_items(state: ExporterState) -> Items[GatewaySnapshot]:
 
 def _gateway_model_items(state: ExporterState) -> Items[ModelWorkers]:
     return [((g.unit, m.model, m.role), m) for _, g in _gateway_items(state) for m in g.models]
+
+
+def _team_items(state: ExporterState) -> Items[Mapping[str, float]]:
+    return [row for _, gateway in _gateway_items(state) for row in gateway.team_counts.items()]
+
+
+def _team_metric(count: str, meaning: str) -> Metric[Mapping[str, float]]:
+    return Metric(f"kvtierd_team_{count}_total", meaning, lambda counts: counts.get(count, 0))
+
+
+def _miss_counts(counts: Mapping[str, float]) -> Value:
+    return {reason: counts.get(name_miss_count(reason), 0) for reason in MISS_REASONS}
 
 
 def _served_model_items(state: ExporterState) -> Items[pb.ModelTraffic]:
@@ -430,6 +443,17 @@ _MODELS: Final[MetricGroup[ModelWorkers]] = MetricGroup(("unit", "model", "role"
     Metric("kvtierd_gateway_model_workers", "Engines of a model and role that the gateway routes to.", lambda m: m.routed),
 ))  # fmt: skip
 
+_TEAMS: Final[MetricGroup[Mapping[str, float]]] = MetricGroup(("team", "model"), _team_items, (
+    _team_metric("requests", "Requests for a known model at this node's gateway."),
+    _team_metric("prompt_tokens", "Their prompts' tokens, as the engines have counted them."),
+    _team_metric("cached_tokens", "Those of them that were found in a cache."),
+    _team_metric("generated_tokens", "Their answers' tokens."),
+    _team_metric("wait_seconds", "Time that they waited in the gateway."),
+    _team_metric("first_tokens", "Streams that have had a first token."),
+    _team_metric("ttft_seconds", "Time from their arrival to that token."),
+    Metric("kvtierd_team_misses_total", "Requests with less than half of their prompt cached.", _miss_counts, ("reason",)),
+))  # fmt: skip
+
 _CLIENTS: Final[MetricGroup[pb.ModelTraffic]] = MetricGroup(("model", "gateway"), _served_model_items, (
     Metric("kvtierd_model_outage", "1 while nearly all clients of a model are turned away.", lambda m: m.outage),
     Metric("kvtierd_model_ready_engines", "Engines that serve a model.", lambda m: _field_or_none(m, "ready_engines")),
@@ -496,6 +520,6 @@ _EXPORTER: Final[MetricGroup[ExporterState]] = MetricGroup((), _single_item, (
 ))  # fmt: skip
 
 GROUPS: Final[Sequence[MetricGroup[Any]]] = (
-    _NODE, _CLIENTS, _UNITS, _UNIT_MEMORY, _ENDPOINT, _ENGINES, _POOL, _SEGMENTS, _DISKS, _GATEWAY, _MODELS, _HOST,
-    _HUGEPAGES, _NPUS, _CLUSTER, _PEERS, _EXPORTER,
+    _NODE, _CLIENTS, _UNITS, _UNIT_MEMORY, _ENDPOINT, _ENGINES, _POOL, _SEGMENTS, _DISKS, _GATEWAY, _MODELS, _TEAMS,
+    _HOST, _HUGEPAGES, _NPUS, _CLUSTER, _PEERS, _EXPORTER,
 )  # fmt: skip

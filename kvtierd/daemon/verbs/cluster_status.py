@@ -27,6 +27,7 @@ from kvtierd.plan.units import pool_id
 from kvtierd.rollout.records import RolloutRecord
 from kvtierd.rollout.revision import Contents
 from kvtierd.traffic.figures import model_rows
+from kvtierd.traffic.teams import team_rows
 from kvtierd.units.views import UnitView
 
 ASK_SECONDS = 8.0  # for all nodes together
@@ -263,6 +264,7 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary]) -> 
         for name, s in answers.items()
     ]
     reply.models.extend(model_rows(gateways, engines))
+    reply.teams.extend(team_rows(gateways.values()))
     reply.notes.extend(engine_differences({name: s for name, s in answers.items() if name in in_service}))
     reply.tiers.extend(_sum_tiers(summaries.values()))
     return reply

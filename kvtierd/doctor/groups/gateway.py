@@ -78,10 +78,10 @@ def _api_key_problem(context: CheckContext, path: str) -> str:
     assert context.settings is not None  # it has named the file
     old_lines = find_old_lines(local_path(context.view, context.settings.paths.state))
     try:
-        read_client_keys(str(local_path(context.view, path)), old_lines)
+        doubts = read_client_keys(str(local_path(context.view, path)), old_lines).doubts
     except (OSError, ValueError) as error:
         return str(error)
-    return ""
+    return doubts[0] if doubts else ""
 
 
 @GROUP.check(

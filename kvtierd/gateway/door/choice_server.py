@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Final
 
-from kvtierd.gateway.relay.choice import MAX_CACHE_TOKENS, Blocks, Chooser, Lane, Policy, Ticket
+from kvtierd.gateway.relay.choice import MAX_CACHE_TOKENS, Blocks, Chooser, Lane, Policy
 from kvtierd.gateway.relay.choice_link import (
     ChoiceLink,
     ChoiceMessage,
@@ -13,9 +14,12 @@ from kvtierd.gateway.relay.choice_link import (
     KnownLanes,
     LaneChosen,
     LaneFacts,
+    LaneLoad,
     PlaceRequest,
     RequestEnded,
+    RequestHeld,
 )
+from kvtierd.gateway.relay.turns import Bid, Booking, Turns
 
 MAX_MISSED_PINGS: Final = 10  # by then a gateway's own daemon takes it for hung
 
@@ -24,7 +28,7 @@ class ChoiceServer:
     """One chooser, and the lanes that any of the gateways knows."""
 
     def __init__(self, policy: Policy) -> None:
-        self.chooser = Chooser(policy)
+        self.turns = Turns(Chooser(policy), time.monotonic)
         self.askers: set[GatewayLink] = set()
         self._lanes: dict[str, Lane] = {}
 
@@ -36,13 +40,16 @@ class ChoiceServer:
             lane.hit_unit_tokens = facts.hit_unit_tokens
             lane.has_pool = facts.has_pool
             lane.only_decodes = facts.only_decodes
+            lane.tells_load = facts.tells_load
+            lane.max_running_requests = facts.max_running_requests
             lanes.append(lane)
         return lanes
 
     def follow_askers(self) -> None:
         """Keeps only their lanes. An asker that leaves changes nothing, since it mostly comes back."""
         self._lanes = {lane.name: lane for asker in self.askers for lane in asker.lanes}
-        self.chooser.size_pool(self._lanes.values())
+        self.turns.chooser.size_pool(self._lanes.values())
+        self.turns.serve()
 
 
 class GatewayLink(ChoiceLink):
@@ -52,15 +59,17 @@ class GatewayLink(ChoiceLink):
         super().__init__(MAX_MISSED_PINGS)
         self.lanes: list[Lane] = []
         self._choices = choices
-        self._tickets: dict[int, Ticket] = {}
+        self._turns: dict[int, Booking] = {}
 
     def take(self, message: ChoiceMessage) -> None:
         if isinstance(message, PlaceRequest):
             self._place(message)
-        elif isinstance(message, FirstToken) and message.request in self._tickets:
-            self._tickets[message.request].on_first_token()
+        elif isinstance(message, FirstToken) and message.request in self._turns:
+            self._turns[message.request].on_first_token()
         elif isinstance(message, RequestEnded):
             self._close(message.request)
+        elif isinstance(message, LaneLoad):
+            self._choices.turns.take_load(self.lanes[message.lane], message.load, message.age_seconds)
         elif isinstance(message, KnownLanes):
             self.lanes = self._choices.find_lanes(message.lanes)
             self._choices.follow_askers()
@@ -69,15 +78,22 @@ class GatewayLink(ChoiceLink):
         self._close(question.request)
         lanes = [self.lanes[index] for index in question.lanes]
         blocks = Blocks(question.hashes, question.ends, question.tokens)
-        ticket = self._tickets[question.request] = self._choices.chooser.place(
-            lanes, blocks, question.session
-        )
-        if len(lanes) > 1:
-            self.send_now(LaneChosen(question.request, lanes.index(ticket.lane)))
+        bid = Bid(lanes, blocks, question.session, question.claim)
+        turns = self._choices.turns
+        turn = self._turns[question.request] = turns.take(bid) if question.is_settled else turns.ask(bid)
+
+        def answer() -> None:
+            self.send_now(LaneChosen(question.request, lanes.index(turn.lane), turn.outlook))
+
+        if turn.is_waiting():
+            turn.wake_with(answer)
+            self.send_now(RequestHeld(question.request))
+        else:
+            answer()
 
     def _close(self, request: int) -> None:
-        if (ticket := self._tickets.pop(request, None)) is not None:
-            ticket.close()
+        if (turn := self._turns.pop(request, None)) is not None:
+            turn.close()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._choices.askers.add(self)
@@ -85,5 +101,6 @@ class GatewayLink(ChoiceLink):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._choices.askers.discard(self)
-        for request in list(self._tickets):
+        # The latest first, or each place that ends would go to one of its own waiting requests.
+        for request in reversed(list(self._turns)):
             self._close(request)

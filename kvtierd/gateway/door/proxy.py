@@ -11,7 +11,7 @@ from typing import Final, cast
 
 import httptools
 
-from kvtierd.gateway.relay.doors import ENGINE_HEADER, ENGINE_UNREACHABLE, KEY_HEADER, SHAPE_ROUTE
+from kvtierd.gateway.relay.doors import ENGINE_HEADER, ENGINE_UNREACHABLE, KEY_HEADER, LOAD_ROUTE, SHAPE_ROUTE
 from kvtierd.gateway.relay.engine import Engine
 from kvtierd.gateway.relay.link import EngineLink, UnreachableError
 from kvtierd.gateway.relay.refusals import RefusalError
@@ -22,6 +22,23 @@ _PASSED_ROUTES: Final = frozenset({
 })  # fmt: skip
 _NOT_FOR_ENGINES: Final = frozenset({b"host", b"connection", b"expect", b"authorization"})
 _OWN_ANSWER: Final = b"HTTP/1.1 %d -\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n%b"
+
+
+async def _read_shape(engine: Engine) -> object:
+    await engine.ask_for_cards()
+    return await engine.ask_for_shape()
+
+
+async def _read_loads(engine: Engine) -> object:
+    """Returns them, and how long before this question the engine was asked."""
+    now_seconds = time.monotonic()
+    if not engine.cards:
+        await engine.ask_for_cards()
+    loads, asked_seconds = await engine.ask_for_loads()
+    return loads, now_seconds - asked_seconds
+
+
+_OWN_ROUTES: Final = {SHAPE_ROUTE.encode(): _read_shape, LOAD_ROUTE.encode(): _read_loads}
 
 
 @dataclasses.dataclass(slots=True)
@@ -92,16 +109,14 @@ class ProxyConnection(asyncio.Protocol):
     async def _route(self, method: bytes, request: _Request) -> tuple[int, bytes] | None:
         """Carries an engine's answer, or else returns the status and the body of the door's own."""
         route, _, _ = request.target.partition(b"?")
-        asks_for_shape = route == SHAPE_ROUTE.encode()
-        if (method, route) not in _PASSED_ROUTES and not asks_for_shape:
+        if (method, route) not in _PASSED_ROUTES and route not in _OWN_ROUTES:
             raise RefusalError(404, "route_not_found", "the door passes only routes of inference")
         if route == b"/health" and not request.engine:
             return 200, b"{}"
         if (engine := self._proxy.find_engine(request.engine)) is None:
             raise UnreachableError
-        if asks_for_shape:
-            await engine.ask_for_cards()
-            return 200, json.dumps(await engine.ask_for_shape()).encode()
+        if route in _OWN_ROUTES:
+            return 200, json.dumps(await _OWN_ROUTES[route](engine)).encode()
         lines = b"".join(request.header_lines)
         link = await engine.begin(
             method, request.target, lines, request.length_bytes, with_key=request.with_key

@@ -1,4 +1,4 @@
-"""Bounds what the clients take: places at the engines, descriptors, memory for bodies, and the loop's time."""
+"""Bounds what the clients take: descriptors, memory for bodies, and the loop's time."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from typing import Final, NamedTuple, TypeVar
 from aiohttp import web
 
 from kvtierd.base.json_fields import Passes
-from kvtierd.gateway.relay.metric_names import QUEUE_TIMEOUT
 from kvtierd.gateway.relay.refusals import RefusalError
 
 T = TypeVar("T")
@@ -41,40 +40,6 @@ def plan_descriptors(limit: int, max_requests: int, *, is_disaggregated: bool) -
 def size_buffer(max_body_bytes: int) -> int:
     """Returns how many bytes the bodies of all requests may take together."""
     return max(MIN_BUFFER_BYTES, 4 * max_body_bytes)
-
-
-class Queue:
-    """Lets so many requests run, and further ones wait in their order."""
-
-    def __init__(self, places: int, size: int, wait_seconds: float) -> None:
-        self.running = 0
-        self._places = asyncio.Semaphore(places)
-        self._free_size = size
-        self._wait_seconds = wait_seconds
-
-    async def __aenter__(self) -> None:
-        """Raises ``RefusalError``."""
-        if self._places.locked():
-            await self._wait()
-        else:
-            await self._places.acquire()
-        self.running += 1
-
-    async def __aexit__(self, *_: object) -> None:
-        self.running -= 1
-        self._places.release()
-
-    async def _wait(self) -> None:
-        if not self._free_size:
-            raise RefusalError(429, "admission_queue_full", "the gateway's queue is full")
-        self._free_size -= 1
-        try:
-            async with asyncio.timeout(self._wait_seconds):
-                await self._places.acquire()
-        except TimeoutError:
-            raise RefusalError(503, QUEUE_TIMEOUT, "the request has waited too long in the queue") from None
-        finally:
-            self._free_size += 1
 
 
 class Bodies:

@@ -1,4 +1,4 @@
-"""Reads the size of an engine's L1 and its unit of hits from what the engine shows. Pure."""
+"""Reads the size of an engine's L1, its unit of hits and its limits from what the engine shows. Pure."""
 
 from __future__ import annotations
 
@@ -20,6 +20,9 @@ class CacheShape(NamedTuple):
     rank_tokens: int = DEFAULT_L1_TOKENS
     hit_unit_tokens: int = 1
     ranks: int = 1
+    has_prefix_cache: bool = True
+    rank_max_running_requests: int = 0
+    version: str = ""
 
 
 def read_vllm_shape(metrics: bytes) -> CacheShape:
@@ -31,8 +34,16 @@ def read_vllm_shape(metrics: bytes) -> CacheShape:
         tokens = _read_count(options, "kv_cache_size_tokens")
         tokens = tokens or block_tokens * _read_count(options, "num_gpu_blocks")
         unit_tokens = _read_count(options, "prefix_match_unit") or block_tokens
-        return CacheShape(tokens or DEFAULT_L1_TOKENS, unit_tokens or 1, len(ranks))
+        has_prefix_cache = options.get("enable_prefix_caching") != "False"
+        return CacheShape(tokens or DEFAULT_L1_TOKENS, unit_tokens or 1, len(ranks), has_prefix_cache)
     return CacheShape()
+
+
+def read_version(page: bytes) -> str:
+    """Returns "" unless it is a JSON object with a ``version``."""
+    with contextlib.suppress(ValueError, LookupError, TypeError):
+        return str(json.loads(page)["version"])
+    return ""
 
 
 def read_sglang_shape(server_info: bytes) -> CacheShape:
@@ -40,10 +51,14 @@ def read_sglang_shape(server_info: bytes) -> CacheShape:
         options = dict(json.loads(server_info))
         replicas = _read_count(options, "dp_size") or 1
         attention_groups = _read_count(options, "attn_dp_size") or 1
+        first_rank, *_ = options.get("internal_states") or [{}]
         return CacheShape(
             _read_count(options, "max_total_num_tokens") or DEFAULT_L1_TOKENS,
             _read_count(options, "page_size") or 1,
             min(replicas * attention_groups, MAX_RANKS),
+            options.get("disable_radix_cache") is not True,
+            _read_count(dict(first_rank), "effective_max_running_requests_per_dp"),
+            str(options.get("version", "")),
         )
     return CacheShape()
 

@@ -117,7 +117,7 @@ def _tokens_in(blocks: Blocks, count: int) -> int:
     return blocks.ends[count - 1] if count else 0
 
 
-@dataclasses.dataclass(slots=True, eq=False)
+@dataclasses.dataclass(slots=True, eq=False, weakref_slot=True)
 class Lane:
     """An engine, or a data-parallel rank of one: it has a queue and an L1 of its own.
 
@@ -125,6 +125,8 @@ class Lane:
         name: The same at all gateways.
         hit_unit_tokens: Its hits are multiples of this.
         only_decodes: It gets the prompt's KV from a prefill engine.
+        tells_load: Its engine says how many requests run and wait, and how full L1 is.
+        max_running_requests: 0 if that is not known.
         backlog_tokens: The work of its requests that have no first token yet.
         held_tokens: The prompts of all its open requests.
         running_tokens: Those of them that have had their first token.
@@ -137,6 +139,8 @@ class Lane:
     hit_unit_tokens: int = 1
     has_pool: bool = False
     only_decodes: bool = False
+    tells_load: bool = False
+    max_running_requests: int = 0
     backlog_tokens: int = 0
     open_requests: int = 0
     held_tokens: int = 0
@@ -145,15 +149,35 @@ class Lane:
     last_turn: int = 0
 
 
+class Outlook(NamedTuple):
+    """The shares of a prompt, from 0 to 1, that the chooser took for cached when it placed the request.
+
+    Attributes:
+        here: In the chosen lane's L1, or in the pool if it has one.
+        elsewhere: In any lane's L1.
+        ever: Sent before, as far as the chooser remembers.
+    """
+
+    here: float = 0.0
+    elsewhere: float = 0.0
+    ever: float = 0.0
+
+
+NO_OUTLOOK: Final = Outlook()
+
+
 class Ticket:
     """A request's share of a lane's load. Tell it of the first token, and of the end."""
 
-    __slots__ = ("_is_open", "_is_waiting", "_prompt_tokens", "_work_tokens", "lane")
+    __slots__ = ("_is_open", "_is_waiting", "_prompt_tokens", "lane", "outlook", "work_tokens")
 
-    def __init__(self, lane: Lane, work_tokens: int, prompt_tokens: int) -> None:
+    def __init__(
+        self, lane: Lane, work_tokens: int, prompt_tokens: int, outlook: Outlook = NO_OUTLOOK
+    ) -> None:
         self.lane = lane
+        self.outlook = outlook
+        self.work_tokens = work_tokens
         self._is_open = self._is_waiting = True
-        self._work_tokens = work_tokens
         self._prompt_tokens = prompt_tokens
         lane.backlog_tokens += work_tokens
         lane.open_requests += 1
@@ -162,7 +186,7 @@ class Ticket:
     def on_first_token(self) -> None:
         if self._is_waiting:
             self._is_waiting = False
-            self.lane.backlog_tokens -= self._work_tokens
+            self.lane.backlog_tokens -= self.work_tokens
             self.lane.running_tokens += self._prompt_tokens
 
     def close(self) -> None:
@@ -180,6 +204,7 @@ class Chooser:
     def __init__(self, policy: Policy = "cache_aware") -> None:
         self._policy = policy
         self._pool = Cache(0)
+        self._ever_sent = Cache(MAX_CACHE_TOKENS)
         self._turns = itertools.count(1)
         # By name, so that it keeps no lane that has left.
         self._sessions: collections.OrderedDict[int, str] = collections.OrderedDict()
@@ -198,6 +223,7 @@ class Chooser:
             known = lane.l1.count_known(blocks)
             offers.append((lane, known, _estimate_work(lane, blocks, known, pool_tokens)))
         lane, known, work_tokens = self._choose(offers, blocks)
+        outlook = self._look_ahead(offers, blocks, max(known, known_to_pool if lane.has_pool else 0))
         lane.last_turn = next(self._turns)
         lane.intake_tokens += lane.l1.add(blocks, known)
         if lane.intake_tokens > lane.l1.capacity_tokens:
@@ -208,7 +234,27 @@ class Chooser:
             self._pool.add(blocks, known_to_pool)
         if session:
             self._record_session(session, lane)
-        return Ticket(lane, work_tokens, blocks.tokens)
+        return Ticket(lane, work_tokens, blocks.tokens, outlook)
+
+    def find_homes(self, lanes: Sequence[Lane], blocks: Blocks) -> list[Lane]:
+        """Returns the lanes at which the request would be about the least work."""
+        if self._policy != "cache_aware":
+            return []
+        pool_tokens = _tokens_in(blocks, self._pool.count_known(blocks))
+        works = [_estimate_work(lane, blocks, lane.l1.count_known(blocks), pool_tokens) for lane in lanes]
+        limit_tokens = min(works) + REQUEST_TOKENS
+        return [lane for lane, tokens in zip(lanes, works, strict=True) if tokens <= limit_tokens]
+
+    def _look_ahead(self, offers: list[_Offer], blocks: Blocks, known_here: int) -> Outlook:
+        """Also remembers that the prompt was sent."""
+        first_lane, _, _ = offers[0]
+        if first_lane.only_decodes or not blocks.tokens:
+            return NO_OUTLOOK
+        known_elsewhere = max([known for _, known, _ in offers])
+        known_ever = self._ever_sent.count_known(blocks)
+        self._ever_sent.add(blocks, known_ever)
+        counts = (known_here, known_elsewhere, known_ever)
+        return Outlook(*[_tokens_in(blocks, count) / blocks.tokens for count in counts])
 
     def follow_session(self, lanes: Sequence[Lane], session: int) -> Sequence[Lane]:
         """Returns the session's lane if that is one of them, and else all."""

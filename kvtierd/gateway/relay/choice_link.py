@@ -10,6 +10,10 @@ from typing import Annotated, Final, cast
 
 import msgspec
 
+from kvtierd.gateway.relay.choice import Outlook
+from kvtierd.gateway.relay.room import Load
+from kvtierd.gateway.relay.turns import Claim
+
 PING_SECONDS: Final = 1.0
 GATHER_SECONDS: Final = 0.002  # so that telling the chooser never comes before a client's token
 MAX_FRAME_BYTES: Final = 256 * 1024**2
@@ -30,6 +34,8 @@ class LaneFacts(_Message):
     hit_unit_tokens: Annotated[int, msgspec.Meta(ge=1)]
     has_pool: bool
     only_decodes: bool
+    tells_load: bool = False
+    max_running_requests: _Count = 0
 
 
 class KnownLanes(_Message, tag=1):
@@ -39,7 +45,11 @@ class KnownLanes(_Message, tag=1):
 
 
 class PlaceRequest(_Message, tag=2):
-    """Counts a request at one of these lanes, in place of where it was counted. With several, the chooser answers."""
+    """Counts a request at one of these lanes, in place of where it was counted. The chooser answers at once.
+
+    Attributes:
+        is_settled: It has gone to its engine already, and so cannot wait for a turn.
+    """
 
     request: int
     lanes: Annotated[list[_Count], msgspec.Meta(min_length=1)]
@@ -47,6 +57,8 @@ class PlaceRequest(_Message, tag=2):
     ends: list[int]
     tokens: _Count
     session: int
+    claim: Claim | None = None
+    is_settled: bool = False
 
 
 class LaneChosen(_Message, tag=3):
@@ -54,6 +66,21 @@ class LaneChosen(_Message, tag=3):
 
     request: int
     position: _Count
+    outlook: Outlook
+
+
+class RequestHeld(_Message, tag=6):
+    """The request waits for its turn, and ``LaneChosen`` follows then."""
+
+    request: int
+
+
+class LaneLoad(_Message, tag=7):
+    """An engine's gauges, and how long ago it was asked."""
+
+    lane: _Count
+    load: Load
+    age_seconds: float
 
 
 class FirstToken(_Message, tag=4):
@@ -68,7 +95,7 @@ class RequestEnded(_Message, tag=5):
     request: int
 
 
-ChoiceMessage = KnownLanes | PlaceRequest | LaneChosen | FirstToken | RequestEnded
+ChoiceMessage = KnownLanes | PlaceRequest | LaneChosen | RequestHeld | LaneLoad | FirstToken | RequestEnded
 _decode: Final = msgspec.msgpack.Decoder(list[ChoiceMessage]).decode
 _encode: Final = msgspec.msgpack.Encoder().encode
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -41,6 +41,8 @@ class RelayFacts:
         behind_doors: By URL, the node through whose door the engine is reached.
         local_urls: By URL, where an engine of this host listens on loopback.
         direct_urls: Those of all other engines.
+        max_running_requests: By URL, where the engine's driver tells it.
+        reporting_cached_tokens: The URLs of the engines whose answers count cached tokens whenever there are some.
     """
 
     models: list[str] = dataclasses.field(default_factory=list)
@@ -54,6 +56,8 @@ class RelayFacts:
     behind_doors: dict[str, str] = dataclasses.field(default_factory=dict)
     local_urls: dict[str, str] = dataclasses.field(default_factory=dict)
     direct_urls: list[str] = dataclasses.field(default_factory=list)
+    max_running_requests: dict[str, int] = dataclasses.field(default_factory=dict)
+    reporting_cached_tokens: list[str] = dataclasses.field(default_factory=list)
 
     def encode(self) -> bytes:
         return json.dumps({"version": 1, **dataclasses.asdict(self)}, sort_keys=True).encode()
@@ -76,6 +80,8 @@ class RelayFacts:
             content.get("behind_doors", {}),
             content.get("local_urls", {}),
             content.get("direct_urls", []),
+            content.get("max_running_requests", {}),
+            content.get("reporting_cached_tokens", []),
         )
 
 
@@ -97,16 +103,16 @@ def read_admin_key(config: dict[str, Any]) -> str:
     return _read_key_file(config["admin_key_file"], read_secret)
 
 
-def read_keys_of_clients(config: dict[str, Any]) -> list[ClientKey]:
+def read_keys_of_clients(config: dict[str, Any]) -> Sequence[ClientKey]:
     """Returns the keys in the order of their file; none if the gateway asks for no key. Raises ``StartError``."""
     if not config["api_key_file"]:
-        return []
+        return ()
     facts_file = facts_path(config["options"]["discovery_file"])
     try:
         old_lines = RelayFacts.decode(facts_file.read_bytes()).old_lines
     except (OSError, ValueError, LookupError, TypeError) as error:
         raise StartError(f"{facts_file} cannot be read ({error}); kvtierd writes it again", 1) from None
-    return _read_key_file(config["api_key_file"], lambda path: read_client_keys(path, old_lines))
+    return _read_key_file(config["api_key_file"], lambda path: read_client_keys(path, old_lines)).keys
 
 
 def _read_key_file(path: str, read: Callable[[str], T]) -> T:

@@ -18,9 +18,9 @@ CHOICES: Final = "kvtierd-choices/1"
 
 ENGINE_HEADER: Final = b"x-kvtierd-engine"  # the worker's id
 KEY_HEADER: Final = b"x-kvtierd-with-key"  # the door is to add the engine's key
-SHAPE_ROUTE: Final = (
-    "/cache_shape"  # the door reads that itself, since SGLang's page with it also has the key
-)
+# The door reads these pages of an engine itself, since SGLang's with its cache's size also has its key.
+SHAPE_ROUTE: Final = "/cache_shape"
+LOAD_ROUTE: Final = "/load"
 ENGINE_UNREACHABLE: Final = 523  # the door's status when the engine has got nothing
 IDLE_SECONDS: Final = 60.0  # then a gateway closes its connection; a door waits twice as long
 

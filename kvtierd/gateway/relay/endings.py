@@ -28,6 +28,12 @@ _EMPTY_END: Final = re.compile(
     rb'^data: \[DONE\]|"choices":\[\],"usage":\{|"message_delta".*"output_tokens":0'
 )
 _read_event: Final = FieldReader(["error", "type", "object", "code"]).read
+# How vLLM and SGLang refuse to load a picture. Neither says what to do, and some versions answer with 500.
+_MEDIA_REFUSED: Final = re.compile(
+    rb"URL must be from one of the allowed domains|Media URL domain is not allowed|Local media access is disabled"
+    rb"|Cannot load local files without"
+)
+_MEDIA_SEARCH_BYTES: Final = 1024  # further on, an error may quote the request
 _CLIENTS_MISTAKES: Final = ("invalid_request_error", "BadRequestError")
 
 
@@ -68,6 +74,12 @@ STREAM_BROKEN: Final = Ending(502, "stream_broken", "the engine's stream has bro
 STREAM_TIMED_OUT: Final = Ending(504, "stream_broken", "the stream has outlasted [gateway] request_timeout")
 ABORTED: Final = Ending(502, "answer_cut", "the engine has aborted the answer")
 RECOMPUTED: Final = Ending(503, "answer_cut", "the engine had no room to finish the answer", is_free=True)
+MEDIA_NOT_ALLOWED: Final = Ending(
+    400,
+    "media_not_allowed",
+    "the engine opens no file, and fetches no URL of that domain; send the content as a data: URL, or ask the"
+    ' operator for args.allowed-media-domains = ["DOMAIN"] in the engine\'s settings',
+)
 
 
 def may_stop_at_mark(request: InferenceRequest) -> bool:
@@ -82,6 +94,8 @@ def judge_whole(status: int, body: bytes, *, stops_at_mark: bool = False) -> End
     """Judges an answer that is no stream."""
     if body.startswith(_CUT_BY_GUARD):
         return RECOMPUTED
+    if status >= 400 and _MEDIA_REFUSED.search(body, 0, _MEDIA_SEARCH_BYTES):
+        return MEDIA_NOT_ALLOWED
     cut = _find_cut(body, stops_at_mark=stops_at_mark) if status < 300 else None
     return cut or Ending(status)
 

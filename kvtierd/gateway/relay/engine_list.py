@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import json
+from collections.abc import Callable
 from pathlib import Path
 
 from kvtierd.gateway.relay.config import RelayFacts, facts_path
@@ -19,12 +20,14 @@ class EngineList:
 
     Attributes:
         version: Grows with each change of the list, and of an engine's health, names or lanes.
+        on_change: Called then.
         choosers: The doors that may choose for all gateways, in their order; none if this gateway is the only one.
         is_retired: The daemon's questions go to another relay, so nothing tells this one of a change.
     """
 
     def __init__(self, workers_file: str, *, routes_to_ranks: bool) -> None:
         self.version = 0
+        self.on_change: Callable[[], None] = lambda: None
         self.is_retired = False
         self.listed: list[Engine] = []
         self.choosers: list[DoorAddress] = []
@@ -61,8 +64,8 @@ class EngineList:
             self._find_way(engine, facts)
             engine.key = facts.engine_keys.get(url, engine.key)
             engine.planned_name = facts.served_names.get(url, engine.planned_name)
-            for lane in engine.lanes:
-                lane.has_pool = url not in facts.without_pool
+            engine.reports_cached_tokens = url in facts.reporting_cached_tokens
+            engine.follow_plan(facts.max_running_requests.get(url, 0), has_pool=url not in facts.without_pool)
         self._count_change()
 
     def close_idle_links(self) -> None:
@@ -88,6 +91,7 @@ class EngineList:
 
     def _count_change(self) -> None:
         self.version += 1
+        self.on_change()
 
 
 def _parse_workers(data: bytes) -> list[Listing]:

@@ -18,6 +18,7 @@ from kvtierd.gateway.relay.endings import Ending, StreamJudge
 from kvtierd.gateway.relay.engine import Engine
 from kvtierd.gateway.relay.headers import ClientHeaders, Headers, filter_answer_headers
 from kvtierd.gateway.relay.link import EngineLink, UnreachableError
+from kvtierd.gateway.relay.misses import explain_miss
 from kvtierd.gateway.relay.models import Models
 from kvtierd.gateway.relay.prefill_facts import PrefillFacts, take_cached_tokens, take_prompt_logprobs
 from kvtierd.gateway.relay.refusals import RefusalError
@@ -28,11 +29,13 @@ from kvtierd.gateway.relay.routes import (
     GENERATING_ROUTES,
     MESSAGES,
     RESPONSES,
+    TOKENIZER_ROUTES,
     Changes,
     InferenceRequest,
     encode_changes,
 )
 from kvtierd.gateway.relay.stream import EventResponse, Stream
+from kvtierd.gateway.relay.usage import UsageReader
 
 ATTEMPTS: Final = 2  # a prompt that crashes an engine must not reach all of them
 FREE_ATTEMPTS: Final = 3
@@ -64,7 +67,7 @@ class Exchange:
     """Keeps ``entry`` true at each step, since a client that leaves cancels the task.
 
     Args:
-        changes: What every engine gets in place of the client's fields.
+        changes: What every engine gets in place of the client's fields, with those of ``ask_for_usage``.
         finish_head: Adds the gateway's own headers to a response.
     """
 
@@ -96,6 +99,9 @@ class Exchange:
         self._cleanups: list[Callable[[], object]] = []
         self._awaited: Engine  # the one whose fault a failure now would be
         self._facts: PrefillFacts | None = None
+        self._deadline: asyncio.Timeout
+        self._usage: UsageReader
+        self._computing: Place | None = None  # where the prompt is computed, or found
 
     async def run(self) -> web.StreamResponse:
         """Returns the response, whose head has gone out if it is a stream. Raises ``RefusalError``."""
@@ -124,12 +130,14 @@ class Exchange:
 
     async def _attempt(self) -> Ending:
         """Raises ``RefusalError`` if there is no engine to try."""
-        self._facts = None
+        self._facts = self._computing = None
+        self._usage = UsageReader(is_unasked="stream_options" in self._changes)
         try:
             try:
-                async with asyncio.timeout(self._shared.attempt_seconds):
+                async with asyncio.timeout(None) as self._deadline:
                     ending = await self._ask()
             finally:
+                self._record_tokens()
                 while self._cleanups:
                     self._cleanups.pop()()
         except _AnsweredError as refusal:
@@ -150,6 +158,27 @@ class Exchange:
         elif ending.status < 300:
             self._awaited.failures.clear()
         return ending
+
+    def _record_tokens(self) -> None:
+        """Records the engine's counts, and why they show no hit."""
+        tokens = self._usage.tokens
+        if tokens is None or self._computing is None or self._request.route in TOKENIZER_ROUTES:
+            return
+        engine, _, ticket = self._computing
+        if engine.reports_cached_tokens or engine.is_sglang:
+            tokens = tokens._replace(cached=tokens.cached or 0)
+        elif self._facts is not None and not tokens.cached:
+            tokens = tokens._replace(cached=None)  # the answer has 0 if the prefill engine has not told
+        self._entry.tokens = tokens
+        self._shared.router.token_ratios[self._demand.wanted.served_name].add(
+            self._demand.blocks.tokens, tokens.prompt
+        )
+        # The gateway's picture of the caches is one of whole prompts.
+        is_one_prompt = self._request.route in GENERATING_ROUTES and not handover.is_batch(self._request)
+        if tokens.cached is not None and is_one_prompt and engine.has_cache and not ticket.lane.only_decodes:
+            miss = explain_miss(ticket.outlook, tokens.prompt, tokens.cached, ticket.lane.hit_unit_tokens)
+            self._entry.miss = miss
+            engine.lost_hits.record(miss, time.monotonic())
 
     def _record_departure(self) -> None:
         """Records how far a stream had come when its client left."""
@@ -196,7 +225,8 @@ class Exchange:
 
     async def _ask_both_at_once(self) -> Ending:
         prefill = await self._place("prefill")
-        decode = await self._place("decode")
+        # Decode lists a request as waiting during all of its prefill, and a full decode engine holds prefill up.
+        decode = await self._place("decode", has_had_turn=True)
         draw = functools.partial(secrets.randbits, 63)
         listing = prefill.engine.listing
         rooms = handover.make_rooms(self._request, listing.host, listing.bootstrap_port, draw)
@@ -240,9 +270,21 @@ class Exchange:
         self._awaited = place.engine
         return await _read_success(place, link)
 
-    async def _place(self, role: str) -> Place:
-        place = await self._shared.router.place(self._demand, role, self._tried)
+    async def _place(self, role: str, *, has_had_turn: bool = False) -> Place:
+        """The wait for a turn does not count against ``request_timeout``."""
+        demand = self._demand._replace(takes_turns=False) if has_had_turn else self._demand
+        loop = asyncio.get_running_loop()
+        began_seconds = loop.time()
+        deadline_seconds = self._deadline.when() or began_seconds + self._shared.attempt_seconds
+        self._deadline.reschedule(None)
+        try:
+            place = await self._shared.router.place(demand, role, self._tried)
+        finally:
+            wait_seconds = loop.time() - began_seconds
+            self._entry.wait_seconds += wait_seconds
         self._cleanups.append(place.ticket.close)
+        self._deadline.reschedule(deadline_seconds + wait_seconds)
+        self._computing = self._computing or place
         return place
 
     async def _send(self, place: Place, changes: Changes) -> EngineLink:
@@ -263,7 +305,8 @@ class Exchange:
             return self._take_whole(link, await link.read_whole())
         judge = StreamJudge(stops_at_mark=endings.may_stop_at_mark(self._request))
         token_mark = b"delta" if self._request.route in _DELTA_ROUTES else b"data:"
-        stream = Stream(link, judge, self._facts, token_mark, place.ticket.on_first_token)
+        on_first_token = functools.partial(_record_first_token, place, self._entry)
+        stream = Stream(link, judge, self._facts, self._usage, token_mark, on_first_token)
         await stream.wait_for_first_event()
         ending = stream.judge_so_far()
         if ending is not None and ending.message and not stream.has_events:
@@ -283,11 +326,18 @@ class Exchange:
         ending = endings.judge_whole(link.status, body, stops_at_mark=endings.may_stop_at_mark(self._request))
         if self._facts is not None and ending.status < 300:
             body = self._facts.add_to_answer(body)
+        if ending.status < 300:
+            self._usage.read_whole(body)
         self._response = web.Response(status=link.status, headers=self._copy_headers(link), body=body)
         return ending
 
     def _copy_headers(self, link: EngineLink) -> Headers:
         return [*filter_answer_headers(link.headers), (_ROUTED_TO, self._awaited.listing.url)]
+
+
+def _record_first_token(place: Place, entry: LogEntry) -> None:
+    place.ticket.on_first_token()
+    entry.ttft_seconds = time.monotonic() - entry.began_seconds
 
 
 async def _read_success(place: Place, link: EngineLink) -> bytes:

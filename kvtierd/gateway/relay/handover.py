@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable
 from typing import Final
 
-from kvtierd.base.json_fields import FieldReader
+from kvtierd.base.json_fields import FieldReader, Text
 from kvtierd.gateway.relay.refusals import RefusalError
 from kvtierd.gateway.relay.routes import CHAT, GENERATE, RESPONSES, Changes, InferenceRequest, encode_changes
 
@@ -24,6 +24,11 @@ _BATCH_START: Final = re.compile(rb'\[\s*(?P<first>["\[])')
 def count_choices(request: InferenceRequest) -> int:
     choices = request.option("n")
     return choices if isinstance(choices, int) and choices > 1 else 1
+
+
+def is_batch(request: InferenceRequest) -> bool:
+    """Returns whether it has a list of prompts."""
+    return _BATCH_START.match(_find_prompts(request)) is not None
 
 
 def asks_for_prompt_logprobs(request: InferenceRequest) -> bool:
@@ -63,8 +68,7 @@ def _count_batch(request: InferenceRequest) -> int:
     if request.route == CHAT:
         choices = count_choices(request)
         return choices if choices > 1 else 0
-    fields = request.fields
-    prompt = fields.get("prompt") or fields.get("text") or fields.get("input_ids") or b""
+    prompt = _find_prompts(request)
     batch = _BATCH_START.match(prompt)
     if batch is None:
         return 0
@@ -72,3 +76,8 @@ def _count_batch(request: InferenceRequest) -> int:
         return bytes(prompt).count(b"[") - 1
     text = bytes(prompt).replace(b"\\\\", b"")
     return (text.count(b'"') - text.count(b'\\"')) // 2
+
+
+def _find_prompts(request: InferenceRequest) -> Text:
+    fields = request.fields
+    return fields.get("prompt") or fields.get("text") or fields.get("input_ids") or b""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Final
+from urllib.parse import unquote
 
 from aiohttp import web
 
-from kvtierd.gateway.relay.doors import ENGINE_HEADER, KEY_HEADER
 from kvtierd.gateway.relay.refusals import RefusalError
 from kvtierd.gateway.relay.routes import HANDOVER_HEADERS, refuse_handover
 
@@ -18,11 +18,12 @@ _HOP_HEADERS: Final = frozenset({
     "connection", "keep-alive", "proxy-authorization", "proxy-connection", "te", "trailer", "transfer-encoding",
     "upgrade", "content-length", "x-request-id",
 })  # fmt: skip
-# aiohttp has decoded the client's body, and the gateway must be able to read the answer.
-_NOT_FOR_ENGINES: Final = frozenset(name.encode() for name in _HOP_HEADERS) | {
-    b"host", b"expect", b"authorization", b"x-api-key", b"content-encoding", b"accept-encoding",
-    ENGINE_HEADER, KEY_HEADER,
-}  # fmt: skip
+# What engines read. Any other header could be a client's credential, as a cookie is.
+_FOR_ENGINES: Final = frozenset({
+    b"content-type", b"accept", b"user-agent", b"traceparent", b"tracestate", b"anthropic-version", b"anthropic-beta",
+    b"x-vllm-priority", b"endpoint-load-metrics-format", b"x-override-priority", b"x-smg-routing-key",
+    b"x-custom-labels", b"x-sglext-return-input-ids", b"x-sglext-return-output-ids", b"x-sglext-ids-framed",
+})  # fmt: skip
 _RANK_HEADERS: Final = frozenset({b"x-data-parallel-rank", b"x-override-routed-dp-rank"})
 # With the second, vLLM's handover guard says on every route that an answer is cut. Other engines ignore it.
 _OWN_LINES: Final = b"X-Request-Id: %b\r\nX-Kvtierd-Report-Cuts: 1\r\n"
@@ -38,9 +39,12 @@ class ClientHeaders:
 
     __slots__ = ("_lines", "_rank_lines", "has_key", "target")
 
-    def __init__(self, client: web.BaseRequest, request_id: str, *, has_key: bool) -> None:
-        self.has_key = has_key
+    def __init__(self, client: web.BaseRequest, request_id: str, key: str) -> None:
+        """``key`` is the valid one that the client has shown; "" if the gateway asks for none."""
+        self.has_key = bool(key)
         query = client.rel_url.raw_query_string
+        if key and query and key in unquote(query):  # engines log it
+            query = ""
         self.target = (client.path + (f"?{query}" if query else "")).encode(errors="surrogateescape")
         self._rank_lines = b""
         lines = [_OWN_LINES % request_id.encode()]
@@ -50,7 +54,7 @@ class ClientHeaders:
                 raise refuse_handover(name.decode())
             if name in _RANK_HEADERS:
                 self._rank_lines += b"%b: %b\r\n" % header
-            elif name not in _NOT_FOR_ENGINES:
+            elif name in _FOR_ENGINES:
                 lines.append(b"%b: %b\r\n" % header)
         self._lines = b"".join(lines)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from kvtierd.base import json_fields
@@ -42,8 +42,17 @@ HANDOVER_HEADERS: Final = frozenset({
     b"x-override-disagg-prefill-dp-rank", b"x-override-pd-prefill-received-ts",
 })  # fmt: skip
 NESTED_OPTIONS: Final = ("vllm_xargs", "sampling_params")
-_OPTIONS: Final = ("model", "n", "return_logprob", "stop", "stop_sequences", "routed_dp_rank")
-_FIELDS: Final = FieldReader([*_OPTIONS, *PROMPT_FIELDS, *NESTED_OPTIONS, *sorted(HANDOVER_FIELDS)])
+# These can hold a picture, a sound or a video as a part with a ``uuid``.
+MEDIA_FIELDS: Final = (
+    "messages", "input", "inputs", "query", "queries", "documents", "items", "data_1", "data_2", "text_1", "text_2",
+)  # fmt: skip
+_OPTIONS: Final = (
+    "model", "n", "return_logprob", "stop", "stop_sequences", "routed_dp_rank", "stream", "stream_options",
+    "rid", "request_id", "previous_response_id", "session_id", "mm_hashes",
+)  # fmt: skip
+_READ_NAMES: Final = frozenset({*_OPTIONS, *PROMPT_FIELDS, *MEDIA_FIELDS, *NESTED_OPTIONS, *HANDOVER_FIELDS})
+_FIELDS: Final = FieldReader(sorted(_READ_NAMES))
+_TRUE_VALUES: Final = frozenset({"true", "1", "1.0", "on", "t", "y", "yes"})  # as the engines read a flag
 _NESTED_FIELDS: Final = FieldReader(sorted(HANDOVER_FIELDS))
 
 Changes = Mapping[str, Text | None]
@@ -57,7 +66,8 @@ class InferenceRequest:
     Attributes:
         model: The name that the client has given; "" if none.
         text: The body as JSON in UTF-8. It is empty for a form, which is never changed.
-        fields: The JSON of those that the gateway reads.
+        fields: The JSON of those that the gateway reads, unless it is null.
+        given_names: Their names, and those of the null ones.
     """
 
     route: str
@@ -65,11 +75,21 @@ class InferenceRequest:
     model: str = ""
     text: bytes = b""
     fields: Mapping[str, Text] = dataclasses.field(default_factory=dict)
+    given_names: Collection[str] = ()
     _members: list[Member] | None = None
 
     def option(self, name: str) -> Any:
         """Returns the parsed value of a small field; ``None`` if there is none."""
         return parse_small(self.fields.get(name))
+
+    @property
+    def is_streamed(self) -> bool:
+        return is_true(self.option("stream"))
+
+    def only_adds(self, changes: Changes) -> bool:
+        """Returns whether the changes need no ``locate_fields``."""
+        is_known = _READ_NAMES.issuperset(changes) and bool(self.given_names)
+        return is_known and changes.keys().isdisjoint(self.given_names)
 
     def locate_fields(self) -> Passes[list[Member]]:
         """Its first call costs a pass over the body. Raises ``RefusalError``."""
@@ -84,6 +104,8 @@ class InferenceRequest:
         """Returns the body for an engine, in pieces. Without changes, it is the client's."""
         if not changes or not self.text:
             return [self.body]
+        if self.only_adds(changes):
+            return json_fields.append_fields(self.text, changes)
         return json_fields.replace_fields(self.text, json_fields.finish(self.locate_fields()), changes)
 
 
@@ -92,7 +114,8 @@ def parse_request(route: str, body: bytes) -> Passes[InferenceRequest]:
     try:
         yield
         text = json_fields.to_utf8(body)
-        fields = yield from _FIELDS.read_in_passes(text)
+        given = yield from _FIELDS.read_with_nulls(text)
+        fields = json_fields.without_nulls(given)
         refuse_handover_fields(fields)
         for name in NESTED_OPTIONS:
             if name in fields and json_fields.starts_with(fields[name], b"{"):
@@ -100,7 +123,11 @@ def parse_request(route: str, body: bytes) -> Passes[InferenceRequest]:
     except ValueError as error:
         raise RefusalError(400, "invalid_json", f"the body is no JSON object: {error}") from None
     model = parse_small(fields.get("model"))
-    return InferenceRequest(route, body, model if isinstance(model, str) else "", text, fields)
+    return InferenceRequest(route, body, model if isinstance(model, str) else "", text, fields, given.keys())
+
+
+def is_true(flag: object) -> bool:
+    return str(flag).lower() in _TRUE_VALUES
 
 
 def refuse_handover_fields(names: Iterable[str]) -> None:

@@ -64,14 +64,16 @@ class Relay:
     ) -> None:
         """Serves until the channel is closed and the clients have left."""
         keep_freed_memory()
-        following = asyncio.create_task(self._follow_engines())
-        connecting = asyncio.create_task(self._shared_chooser.stay_connected())
+        jobs = [self._follow_engines(), self._shared_chooser.stay_connected()]
+        if self._front.teams.has_turns:
+            jobs.append(self._front.router.watch_loads())
+        tasks = [asyncio.create_task(job) for job in jobs]
         try:
             await self._wait_for_engines()
             await self._serve(channel, client_socket, metrics_socket)
         finally:
-            following.cancel()
-            connecting.cancel()
+            for task in tasks:
+                task.cancel()
             self._log.close()
 
     async def _follow_engines(self) -> None:
@@ -123,7 +125,7 @@ class Relay:
 
     async def _answer_metrics(self, _: web.BaseRequest) -> web.Response:
         metrics = self._log.render_metrics(
-            self._front.queue.running, self._engines.listed, self._shared_chooser.chooser_host
+            self._front.queue.admitted, self._engines.listed, self._shared_chooser.chooser_host
         )
         response = web.Response(body=metrics, content_type="text/plain")
         response.force_close()  # or a scraper would stay with a retired relay

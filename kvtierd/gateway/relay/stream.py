@@ -13,6 +13,7 @@ from aiohttp.http import StreamWriter
 from kvtierd.gateway.relay.endings import Ending, StreamJudge
 from kvtierd.gateway.relay.link import EngineLink
 from kvtierd.gateway.relay.prefill_facts import PrefillFacts
+from kvtierd.gateway.relay.usage import MARK, UsageReader
 
 
 class EventResponse(web.StreamResponse):
@@ -35,12 +36,14 @@ class Stream:
         link: EngineLink,
         judge: StreamJudge,
         facts: PrefillFacts | None,
+        usage: UsageReader,
         token_mark: bytes,
         on_first_token: Callable[[], None],
     ) -> None:
         self.judge = judge
         self._link = link
         self._facts = facts
+        self._usage = usage
         self._token_mark = token_mark
         self._on_first_token = on_first_token
         self._unfinished_line = bytearray()
@@ -110,6 +113,8 @@ class Stream:
             self._on_first_token()
         if self._facts is not None:
             data = self._facts.add_to_lines(data)
+        if data.find(MARK) >= 0:
+            data = self._usage.pass_on(data)
         if self._client is None:
             self._held += [data] if data else []
             self._link.wake()

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from pydantic import Field
 
-from kvtierd.base.secrets.client_keys import OldLines, digest_key, parse_client_keys
+from kvtierd.base.secrets.client_keys import ClientKey, OldLines, digest_key, parse_client_keys
 from kvtierd.base.wording import join_names
 from kvtierd.plan.network.addresses import bracket_ipv6, canonical_host
 from kvtierd.plan.record import Record
@@ -59,11 +59,11 @@ def access_from(
 ) -> GatewayAccess:
     """Returns the access that a start with these texts of the ``key_files`` gives. Line endings make no difference."""
     words = {setting: (texts.get(setting) or "").split() for setting in key_files(gateway)}
-    keys = []
+    keys: Sequence[ClientKey] = ()
     if API_KEY in words:
         with contextlib.suppress(ValueError):  # an invalid file counts by its words
-            keys = parse_client_keys(texts.get(API_KEY) or "", old_lines)
-            words[API_KEY] = sorted(f"{each.name}:{each.key}" if each.name else each.key for each in keys)
+            keys, doubts = parse_client_keys(texts.get(API_KEY) or "", old_lines)
+            words[API_KEY] = [*sorted(map(_spell_line, keys)), *doubts]
     is_one_word = words.get(API_KEY) == [each.key for each in keys[:1]]
     return GatewayAccess(
         host=gateway.host,
@@ -71,6 +71,10 @@ def access_from(
         digests={setting: digest_key(" ".join(found)) for setting, found in words.items()},
         client_keys=() if is_one_word else tuple(digest_key(each.key) for each in keys),
     )
+
+
+def _spell_line(line: ClientKey) -> str:
+    return " ".join([f"{line.name}:{line.key}" if line.name else line.key, *line.options])
 
 
 def replaced_files(running: GatewayAccess, new: GatewayAccess) -> list[str]:

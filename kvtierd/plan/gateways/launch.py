@@ -250,6 +250,8 @@ def _plan_workers(
             handover=planned.launch.handover,
             rank_ports=tuple(planned.launch.rank_ports.values()),
             on_loopback=on_loopback,
+            max_running_requests=planned.launch.max_running_requests,
+            reports_cached_tokens=planned.launch.reports_cached_tokens,
         )
     return GatewayPlan(
         driver=settings.plugin,

@@ -25,7 +25,7 @@ class DistributedObjectStore:
 """
 LOAD_AND_SAVE = """
 import importlib.metadata
-for point in importlib.metadata.entry_points(group="sglang.srt.plugins"):
+for point in importlib.metadata.entry_points(group="sglang.srt.plugins", name="kvtierd_copy_patch"):
     point.load()()
 from memcache_hybrid import DistributedObjectStore
 store = DistributedObjectStore()

@@ -5,15 +5,17 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import types
 from importlib import metadata
 from typing import Any
 
 import pytest
+from kvtierd_sglang.media_patch import refuse_files
 from kvtierd_sglang.plugin import SglangCpuDriver, SglangDriver
 from sglang_contexts import GIB, context, pool, value_of
 
 from kvtierd.hookspecs import ENTRY_POINT_GROUP
-from kvtierd.plan.engine import IDENTITY_MARK
+from kvtierd.plan.engine import IDENTITY_MARK, NO_MEDIA_DOMAIN
 from kvtierd.plan.engine_profile import argument_problems
 from kvtierd.plan.model import HttpProbe, LogProbe
 from kvtierd.plan.model_cache import ModelCache
@@ -122,6 +124,49 @@ def test_a_pool_holder_of_its_own_leaves_the_ranks_without_memory_but_with_the_s
     assert (extra["dram_size"], extra["max_dram_size"]) == ("0", "50GB")
 
 
+def list_other_files(launch):
+    return [file.path for file in launch.files if "/media-patch/" not in file.path]
+
+
+@pytest.mark.parametrize(
+    ("changes", "domain", "is_patched"),
+    [
+        ({"version": "0.5.23"}, NO_MEDIA_DOMAIN, True),
+        ({"version": "1.0.1"}, NO_MEDIA_DOMAIN, False),
+        ({"version": "0.5.23", "args": {"allowed-media-domains": ["a.example"]}}, "a.example", True),
+        ({"version": "0.5.23", "args": {"allowed-media-domains": False}}, None, False),
+    ],
+)
+def test_an_engine_fetches_only_from_named_domains_and_opens_no_file(changes, domain, is_patched):
+    launch = DRIVER.launch(context(**changes))
+    option = "--allowed-media-domains"
+    assert (value_of(launch.argv, option) if option in launch.argv else None) == domain
+    assert ("media-patch" in launch.env.get("PYTHONPATH", "")) == is_patched
+
+
+def test_the_media_patch_refuses_paths_and_nothing_else():
+    refuse_files(
+        [
+            None,
+            b"bytes",
+            "data:image/png;base64,AA",
+            ["https://a.example/a.png"],
+            "/9j/" + "A" * 99,
+            "iVBOR" * 20,
+        ]
+    )
+    for media in (
+        "/etc/passwd",
+        "file:///a",
+        "a.png",
+        "/" * 99 + "etc/passwd",
+        [[types.SimpleNamespace(url="../a")]],
+        {"url": "/a"},
+    ):
+        with pytest.raises(ValueError, match="Local media access"):
+            refuse_files(media)
+
+
 def test_prefill_has_all_tiers_and_decode_only_l1() -> None:
     prefill = DRIVER.launch(context(role="prefill", index=1))
     assert value_of(prefill.argv, "--disaggregation-mode") == "prefill"
@@ -131,7 +176,7 @@ def test_prefill_has_all_tiers_and_decode_only_l1() -> None:
     decode = DRIVER.launch(context(role="decode"))
     assert value_of(decode.argv, "--disaggregation-mode") == "decode"
     assert not [argument for argument in decode.argv if "hicache" in argument or "hierarchical" in argument]
-    assert (decode.clients, decode.files) == (0, ())
+    assert (decode.clients, list_other_files(decode)) == (0, [])
     assert "engine.decode-tiers" in codes(decode.notes)
     sized = DRIVER.launch(
         context(role="decode", l2_bytes=GIB, env={"ASCEND_MF_STORE_URL": "tcp://10.0.0.1:1"})
@@ -451,7 +496,7 @@ def test_an_engine_without_l3_gets_no_key(changes: dict[str, Any]) -> None:
     asked = context(l3_switch=True, **changes)
     launch = DRIVER.launch(asked)
     assert "--config" not in launch.argv
-    assert not launch.files
+    assert not list_other_files(launch)
     with pytest.raises(ValueError, match="no L3"):
         DRIVER.l3_switch(asked, on=True)
     assert {call.bearer_file for call in DRIVER.flush(asked, frozenset({"L1", "L2"}))} <= {None}
@@ -475,7 +520,7 @@ def test_the_cpu_driver_uses_no_memcache() -> None:
         launch.env["SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR"]
         == f"/var/lib/kvtierd/engines/e1/hicache/{IDENTITY_MARK}"
     )
-    assert (launch.clients, launch.files) == (0, ())
+    assert (launch.clients, list_other_files(launch)) == (0, [])
     assert "ASCEND_HOME_PATH" not in launch.env
     assert "engine.cpu" in codes(launch.notes)
     plain = CPU.launch(context(devices=(), args={}, series="emulated"))

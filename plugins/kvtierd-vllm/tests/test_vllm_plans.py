@@ -11,6 +11,7 @@ from kvtierd_vllm.ascend import VllmAscendDriver
 from vllm_plans import CURRENT, PLANS, cases, golden, planned, prefill_and_decode, settings_of, several
 
 from kvtierd.drivers import recorded_profile
+from kvtierd.plan.engine import NO_MEDIA_DOMAIN
 from kvtierd.plan.engines.launch import ARGUMENTS
 from kvtierd.plan.model import IDENTITY_MARK, UnitSpec
 
@@ -85,6 +86,9 @@ TWO_HOSTS_ENV = {
 }
 
 
+API_DEFAULTS = {"--allowed-media-domains": NO_MEDIA_DOMAIN, "--enable-prompt-tokens-details": None}
+
+
 def options(argv: tuple[str, ...]) -> dict[str, Any]:
     """--x [value] as a dict, JSON parsed."""
     found: dict[str, Any] = {}
@@ -108,7 +112,7 @@ def test_the_guide_s_single_host() -> None:
         "-m",
         "vllm.entrypoints.openai.api_server",
     )
-    assert options(without_middleware(unit.argv)) == SINGLE_HOST | {"--host": "127.0.0.1"}
+    assert options(without_middleware(unit.argv)) == SINGLE_HOST | API_DEFAULTS | {"--host": "127.0.0.1"}
     assert unit.env.items() >= SINGLE_HOST_ENV.items()
     assert unit.env["MMC_LOCAL_CONFIG_PATH"] in {f.path for f in CASES["vllm-ascend-0.13-single-host"].files}
     libraries = unit.env["LD_LIBRARY_PATH"].split(":")
@@ -125,7 +129,7 @@ def test_the_guide_s_two_hosts(part: str, expected: dict[str, Any], own: str) ->
     assert unit.argv[0].endswith("/bin/vllm")
     assert unit.argv[1] == "serve"
     assert unit.kv_keys.link == (unit.argv[2], "/weights/DeepSeek-V3.1-w8a8-mtp-QuaRot")
-    assert options(without_middleware(unit.argv)) == expected
+    assert options(without_middleware(unit.argv)) == expected | API_DEFAULTS
     assert unit.env.items() >= (TWO_HOSTS_ENV | {"HCCL_IF_IP": own}).items()
 
 
@@ -145,7 +149,7 @@ def test_the_current_form_differs_in_what_it_should_only() -> None:
         "kv_load_failure_policy": "fail",
         "kv_connector_extra_config": {"backend": "memcache", "lookup_rpc_port": "0"},
     }
-    assert after.pop("--disable-access-log-for-endpoints") == "/health,/metrics"
+    assert after.pop("--disable-access-log-for-endpoints") == "/health,/metrics,/metrics/"
     assert after.pop("--shutdown-timeout") == "55"
     assert after == {k: v for k, v in before.items() if k in after}
     assert set(old.env) - set(new.env) == {"VLLM_USE_V1"}

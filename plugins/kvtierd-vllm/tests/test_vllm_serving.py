@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import pytest
@@ -10,6 +11,7 @@ from kvtierd_vllm.cpu import VllmCpuDriver
 from kvtierd_vllm.serving import quiet_access_log_argv
 from vllm_contexts import context
 
+from kvtierd.plan.engine import NO_MEDIA_DOMAIN
 from kvtierd.plan.engine_profile import EngineOption, EngineProfile
 
 OPTION = "disable-access-log-for-endpoints"
@@ -34,7 +36,7 @@ def test_kvtierds_looks_stay_out_of_the_access_log_where_the_engine_can(
     changes: dict[str, Any], passed: bool
 ) -> None:
     assert quiet_access_log_argv(context(**changes)) == (
-        (f"--{OPTION}", "/health,/metrics") if passed else ()
+        (f"--{OPTION}", "/health,/metrics,/metrics/") if passed else ()
     )
 
 
@@ -63,3 +65,29 @@ def test_requests_may_finish_where_the_version_can_and_sigkill_comes_later(
 def test_a_shutdown_timeout_that_is_no_number_of_seconds_is_refused(value: object) -> None:
     launch = VllmCpuDriver().launch(context(args={"shutdown-timeout": value}))
     assert [refusal.code for refusal in launch.refusals] == ["engine.bad-argument"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "domains"),
+    [
+        ({}, [NO_MEDIA_DOMAIN]),
+        ({"args": {"allowed_media_domains": ["a.example", "b.example"]}}, ["a.example", "b.example"]),
+        ({"args": {"allowed-media-domains": False}}, None),
+        ({"file_args": {"allowed-media-domains": ["a.example"]}}, None),
+    ],
+)
+def test_an_engine_fetches_only_from_the_domains_that_the_operator_has_named(changes, domains):
+    line = " ".join(VllmAscendDriver().launch(context(**changes)).argv)
+    found = re.findall(r"--(?:no-)?allowed.media.domains[ =](.*?)(?: --|$)", line)
+    assert found == ([" ".join(domains)] if domains else [])
+
+
+def test_the_gateway_is_told_the_seats_and_whether_answers_count_cached_tokens():
+    launches = [
+        VllmAscendDriver().launch(context(args=args))
+        for args in ({}, {"max_num_seqs": 24, "enable-prompt-tokens-details": False})
+    ]
+    assert [(each.max_running_requests, each.reports_cached_tokens) for each in launches] == [
+        (0, True),
+        (24, False),
+    ]

@@ -1,6 +1,9 @@
 """The file with the keys of the gateway's clients."""
 
+import base64
 import json
+import random
+import uuid
 
 import pytest
 
@@ -12,7 +15,7 @@ A, B, C = "a" * 32, "b" * 32, "c" * 32
 
 
 def parse(text, old_text=""):
-    return [(each.name, each.key) for each in parse_client_keys(text, OldLines.of(old_text))]
+    return [(each.name, each.key) for each in parse_client_keys(text, OldLines.of(old_text)).keys]
 
 
 @pytest.mark.parametrize(
@@ -41,6 +44,67 @@ def test_a_mistake_is_named_by_its_line_and_not_quoted(text, why):
     with pytest.raises(ValueError, match=why) as raised:
         parse(text)
     assert A not in str(raised.value)
+
+
+def test_the_words_after_a_key():
+    (key,) = parse_client_keys(
+        f"night shift: {A} models=Qwen/Qwen3-32B,b batch cache=search # why", OldLines()
+    ).keys
+    assert (key.name, key.key, key.options) == (
+        "night shift",
+        A,
+        ["batch", "cache=search", "models=Qwen/Qwen3-32B,b"],
+    )
+    for wrong in ("bach", "models=a, b", "cache=a cache=b"):
+        with pytest.raises(ValueError, match="line 1"):
+            parse(f"search: {A} {wrong}")
+
+
+@pytest.mark.parametrize("divider", ["=" * 16, "-" * 40, "~~~", "_._._._._._._._._._"])
+def test_a_divider_is_no_key(divider):
+    assert parse_client_keys(f"{divider}\n{A}\n{divider}", OldLines()) == (
+        parse_client_keys(A, OldLines()).keys,
+        (),
+    )
+
+
+@pytest.mark.parametrize(
+    ("line", "why"),
+    [
+        ("customer-support-team", "heading"),
+        ("MLPlatformEngineering", "heading"),
+        ("====gpu_cluster_a100====", "heading"),
+        ("Keys of infrastructure-2027", "heading"),
+        (f"SEARCH_API_KEY={B}", "NAME=KEY"),
+        (f"export KEY={B}", "NAME=KEY"),
+        (f"research: {B}#3333", "# in its key"),
+        (f"{B}: platform-research-team", "key before its name"),
+    ],
+)
+def test_a_line_with_two_readings_opens_nothing_is_named_and_stops_no_other_key(line, why):
+    keys, (doubt,) = parse_client_keys(f"{A}\n{line}\n", OldLines())
+    assert ([each.key for each in keys], doubt.startswith("line 2"), why in doubt, B in doubt) == (
+        [A],
+        True,
+        True,
+        False,
+    )
+
+
+def test_real_keys_keep_working():
+    rng = random.Random(1)
+    drawn = [rng.randbytes(size) for size in (16, 24, 32) for _ in range(1000)]
+    keys = [
+        key
+        for raw in drawn
+        for key in (raw.hex(), base64.b64encode(raw).decode(), f"sk-{uuid.UUID(bytes=raw[:16])}")
+    ]
+    assert parse("\n".join(keys)) == [("", key) for key in keys]
+    phrase = "correct-horse-battery-staple"
+    assert (parse(f"# ours\n{phrase}"), parse(f"{A}\nours: {phrase}")[1]) == (
+        [("", phrase)],
+        ("ours", phrase),
+    )
 
 
 @pytest.mark.parametrize("old", [f"{A}\n{B}\n", f"any text\n{A} {B}", f"{A}\n# {B}"])

@@ -25,7 +25,7 @@ from tests.support.verdict_lab import state_of
 from tests.unit.node.apply_lab import emulated_node, write_settings
 
 GATEWAY = "kvtier-gateway-main"
-OLD, NEW = "old-key-" * 4, "new-key-" * 4
+OLD, NEW = "old-key-0123456789", "new-key-0123456789"
 KEY = {"api_key_file": "/key"}
 TLS = {"tls_cert_file": "/certificate", "tls_key_file": "/tls-key"}
 

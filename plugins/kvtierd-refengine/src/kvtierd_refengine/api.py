@@ -61,6 +61,7 @@ class _Request(BaseModel):
     stream: StrictBool = False
     stream_options: StreamOptions | None = None
     ignore_eos: StrictBool = False
+    cache_salt: Annotated[str, Field(max_length=128)] | None = None
     temperature: float | None = None
     seed: int | None = None  # accepted and ignored: decoding is greedy
     n: int | None = None

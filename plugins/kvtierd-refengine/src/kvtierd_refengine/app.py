@@ -373,7 +373,12 @@ async def _submit_request(
 
     try:
         cancel = core.submit(
-            prompt, max_tokens, ignore_eos=request.ignore_eos, sink=sink, candidates=request.candidates
+            prompt,
+            max_tokens,
+            ignore_eos=request.ignore_eos,
+            sink=sink,
+            candidates=request.candidates,
+            cache_salt=request.cache_salt or "",
         )
     except QueueFullError:
         raise ApiError(429, "Too many requests are waiting. Try again later.", code="queue_full") from None

@@ -171,8 +171,11 @@ class EngineCore:
         ignore_eos: bool,
         sink: Callable[[Event], None],
         candidates: int = 0,
+        cache_salt: str = "",
     ) -> Callable[[], None]:
         """Queues a request that passed ``refusal``; returns a function that cancels it.
+
+        It shares blocks only with requests of the same ``cache_salt``.
 
         Raises:
             QueueFullError, StoppingError: it was not taken; the sink will not be called.
@@ -182,7 +185,7 @@ class EngineCore:
             max_tokens=max_tokens,
             ignore_eos=ignore_eos,
             sink=sink,
-            hashes=block_hashes(self.identity, prompt, self.model.block_size),
+            hashes=block_hashes(self.identity + cache_salt.encode(), prompt, self.model.block_size),
             arrived_seconds=time.monotonic(),
             candidates=candidates,
         )

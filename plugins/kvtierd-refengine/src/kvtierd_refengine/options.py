@@ -17,6 +17,7 @@ from kvtierd_refengine import NOTICE, __version__
 
 Parser = Callable[[object], Any]
 
+DEFAULT_MAX_NUM_SEQS = 4
 _NAMESPACE: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 FATAL_PREFIX: Final = "refengine: fatal:"
 """The prefix of a fatal error message; a restart will not help."""
@@ -139,7 +140,12 @@ OPTIONS: Final[tuple[Option, ...]] = (
     Option(
         "max-model-len", _make_integer_parser(16, 65536), "4096", "most tokens of prompt and answer together"
     ),
-    Option("max-num-seqs", _make_integer_parser(1, 64), "4", "requests computed in turns; further ones wait"),
+    Option(
+        "max-num-seqs",
+        _make_integer_parser(1, 64),
+        str(DEFAULT_MAX_NUM_SEQS),
+        "requests computed in turns; further ones wait",
+    ),
     Option(
         "max-queue", _make_integer_parser(1, 10_000), "64", "requests that may wait; further ones get 429"
     ),

@@ -35,7 +35,7 @@ from kvtierd.plugin_api import (
     read_samples,
 )
 from kvtierd_refengine import NOTICE
-from kvtierd_refengine.options import FATAL_PREFIX, OPTIONS
+from kvtierd_refengine.options import DEFAULT_MAX_NUM_SEQS, FATAL_PREFIX, OPTIONS
 
 # L3 may take its whole init deadline (10 s by default) before the engine serves without it.
 _READY_DEADLINE_SECONDS: Final = 60.0
@@ -105,6 +105,8 @@ class RefengineDriver:
             env=env,
             clients=1 if uses_l3 else 0,
             follows_conf=True,
+            max_running_requests=_count_seats(argv),
+            reports_cached_tokens=True,
             on_failed_load="recomputes",
             kv_inputs=KvInputs(weights=weights),
             readiness=Readiness(
@@ -292,6 +294,10 @@ def _suggest_option(unknown_name: str) -> str:
 def _drain_seconds(argv: Sequence[str]) -> float:
     option = _OPTIONS_BY_NAME["drain"]
     return float(option.parse(argv[argv.index("--drain") + 1] if "--drain" in argv else option.default))
+
+
+def _count_seats(argv: Sequence[str]) -> int:
+    return int(argv[argv.index("--max-num-seqs") + 1]) if "--max-num-seqs" in argv else DEFAULT_MAX_NUM_SEQS
 
 
 def _uses_l3(argv: Sequence[str]) -> bool:

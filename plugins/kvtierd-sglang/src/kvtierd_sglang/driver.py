@@ -45,6 +45,7 @@ from kvtierd_sglang.flags import BACKEND_FLAG, SglangOptions, read_options, rend
 from kvtierd_sglang.importing import import_command
 from kvtierd_sglang.key_patch import KEY_VARIABLE
 from kvtierd_sglang.kv_inputs import kv_inputs
+from kvtierd_sglang.media_access import plan_media_argv, with_media_patch
 from kvtierd_sglang.model_support import SINGLE_CACHE_FLAG, judge_model
 from kvtierd_sglang.patch_plan import (
     COPY_PATCH,
@@ -151,9 +152,10 @@ class SglangDriver:
         ]
         # Keeps kvtierd's own polling out of the log.
         if context.profile.has(_QUIET_LOG_FLAG) and _QUIET_LOG_FLAG not in options.flags:
-            argv += [f"--{_QUIET_LOG_FLAG}", "/health", "/metrics"]
+            argv += [f"--{_QUIET_LOG_FLAG}", "/health", "/metrics", "/v1/loads"]
         if not context.model:
             remarks.refuse("engine.no-model", "the engine has no model", 'write model = "/path/to/weights"')
+        argv += plan_media_argv(context, options)
         argv += self._plan_multi_host(context, options, ports, remarks)
         hosts_env = interface_env(context, remarks) if count_hosts(options) > 1 else {}
         argv += self._plan_role(context, options, ports)
@@ -194,6 +196,7 @@ class SglangDriver:
             handover_ports=(STORE_PORT,) if STORE_PURPOSE in ports else (),
             handover="" if context.role == "both" else "bootstrap",
             serves_http=serves_http,
+            reports_cached_tokens=True,
             clients=ranks_here if has_pool else 0,
             on_failed_load="recomputes",
             pool_support=self._judge_model(
@@ -222,6 +225,7 @@ class SglangDriver:
             notes=tuple(remarks.notes),
             refusals=tuple(remarks.refusals),
         )
+        launch = with_media_patch(context, options, launch)
         return _with_key_patch(context, launch) if self._gets_key_patch(context, options) else launch
 
     def _gets_key_patch(self, context: EngineContext, options: SglangOptions) -> bool:

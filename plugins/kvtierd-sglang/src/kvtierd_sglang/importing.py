@@ -36,6 +36,8 @@ REASONS: Final = {
     "host": "kvtierd always names it; the engine listens where it did",
     "port": "kvtierd always names it; clients reach the engine where they did",
     **dict.fromkeys(("enable-metrics", "enable-cache-report"), "kvtierd reads hit rates and hangs from it"),
+    "allowed-media-domains": "no client can make it fetch a URL or open a file any more; if they must, list the domains"
+    " in its args",
     "uvicorn-access-log-exclude-prefixes": "keeps kvtierd's own polling out of the log",
     **dict.fromkeys(_L2_SWITCHES, "SGLang moves KV to and from the pool through L2"),
     "hicache-storage-backend": "kvtierd connects the engine to its pool, with keys that name its weights",

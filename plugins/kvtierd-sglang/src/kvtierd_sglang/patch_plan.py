@@ -8,6 +8,7 @@ from typing import Final
 
 from kvtierd.plugin_api import (
     EngineContext,
+    EngineLaunch,
     EnginePatch,
     FileSpec,
     entry_point_files,
@@ -80,6 +81,12 @@ def copy_patch_files(context: EngineContext) -> tuple[FileSpec, ...]:
 def with_copy_patch_env(context: EngineContext, env: Mapping[str, str]) -> dict[str, str]:
     """Returns the environment with which SGLang finds the copy patch and may load it."""
     return _with_plugin_env(env, COPY_PLUGIN_NAME, _copy_patch_directory(context))
+
+
+def with_plugin(launch: EngineLaunch, name: str, source: str, directory: str) -> EngineLaunch:
+    """Returns the launch with a plugin of one module."""
+    files = (*launch.files, *entry_point_files(directory, name, source, group=_GROUP))
+    return launch.model_copy(update={"files": files, "env": _with_plugin_env(launch.env, name, directory)})
 
 
 def _with_plugin_env(env: Mapping[str, str], name: str, directory: str) -> dict[str, str]:

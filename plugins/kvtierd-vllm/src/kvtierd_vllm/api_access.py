@@ -10,6 +10,8 @@ from importlib import resources
 from typing import Any, Final
 
 from kvtierd.plugin_api import (
+    MEDIA_DOMAINS_OPTION,
+    NO_MEDIA_DOMAIN,
     SECRET_MARK,
     EngineContext,
     EngineLaunch,
@@ -18,12 +20,14 @@ from kvtierd.plugin_api import (
     Remarks,
     Tier,
     merge_env,
+    version_of,
 )
 from kvtierd_vllm.api_guard import KEY_PREFIX, KEY_VARIABLE, RESET_KEY_NAME, RESET_PATH
 from kvtierd_vllm.api_servers import has_rust_frontend
 from kvtierd_vllm.arguments import canonical_name, options_in_effect
 
 MODULE_NAME: Final = "kvtierd_api_guard"
+DETAILS_OPTION: Final = "enable-prompt-tokens-details"
 _API_KEY: Final = "api-key"
 _HF_TOKEN: Final = "hf-token"  # noqa: S105 - an option's name
 # vLLM takes abbreviations. These are the shortest that mean no other option.
@@ -50,6 +54,26 @@ def with_secrets_in_env(context: EngineContext, remarks: Remarks) -> EngineConte
         else:
             env |= _token_env(context, secrets, remarks)
     return context.model_copy(update={"args": args, "env": env})
+
+
+def with_api_defaults(context: EngineContext) -> EngineContext:
+    """Returns the context with options by which answers count cached tokens, and no client has a URL fetched.
+
+    What the operator has written wins, and ``allowed-media-domains = false`` allows all.
+    """
+    written = options_in_effect(context)
+    args = {
+        name: value
+        for name, value in context.args.items()
+        if value is not False or canonical_name(name) != MEDIA_DOMAINS_OPTION
+    }
+    # An engine exits on an option that it does not know.
+    is_too_old = (version_of(context.version) or (1,)) < (0, 11)
+    for option, default in ((DETAILS_OPTION, True), (MEDIA_DOMAINS_OPTION, NO_MEDIA_DOMAIN)):
+        is_written = any(context.profile.meanings(name.removeprefix("no-"), [option]) for name in written)
+        if not is_written and not is_too_old and context.profile.has(option) is not False:
+            args[option] = default
+    return context.model_copy(update={"args": args})
 
 
 def _find_secret_option(written: str) -> str | None:

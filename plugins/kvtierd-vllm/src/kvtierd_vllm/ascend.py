@@ -17,9 +17,15 @@ from kvtierd.plugin_api import (
     Remarks,
     recorded_profile,
 )
-from kvtierd_vllm.api_access import note_open_routes, with_api_guard, with_secrets_in_env
+from kvtierd_vllm.api_access import (
+    DETAILS_OPTION,
+    note_open_routes,
+    with_api_defaults,
+    with_api_guard,
+    with_secrets_in_env,
+)
 from kvtierd_vllm.api_servers import decide_vllm_serve
-from kvtierd_vllm.arguments import options_in_effect, render_args, with_canonical_names
+from kvtierd_vllm.arguments import options_in_effect, read_count, render_args, with_canonical_names
 from kvtierd_vllm.ascend_env import (
     DEFAULT_HASH_SEED,
     allocator_env,
@@ -124,6 +130,7 @@ class VllmAscendDriver(VllmServer):
         """
         remarks = Remarks()
         context = with_secrets_in_env(context, remarks)
+        context = with_api_defaults(context)
         context = with_rank_servers(context, remarks)
         args_by_name = with_canonical_names(context.args)
         form = choose_form(context.version, remarks)
@@ -211,6 +218,8 @@ class VllmAscendDriver(VllmServer):
             if KV_PORT_PURPOSE in ports
             else (),
             serves_http=not placement.headless,
+            max_running_requests=read_count(options_in_effect(context), "max-num-seqs", Remarks(), default=0),
+            reports_cached_tokens=options_in_effect(context).get(DETAILS_OPTION) is True,
             rank_ports=list_rank_ports(context),
             rank_of=identify_whole_engine(args_by_name),
             clients=workers if uses_pool_itself else 0,

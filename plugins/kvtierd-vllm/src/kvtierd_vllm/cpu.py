@@ -15,7 +15,6 @@ from kvtierd_vllm.hosts import count_workers
 from kvtierd_vllm.serving import VllmServer
 from kvtierd_vllm.transfer import L3_KEY, STORE_OPTIONS
 
-_DETAILS_OPTION: Final = "enable-prompt-tokens-details"
 _MAX_DEVICES: Final = 16  # as on the largest Ascend host
 _DEFAULT_ENV: Final = {
     "VLLM_CPU_KVCACHE_SPACE": "1",  # GiB
@@ -47,18 +46,16 @@ class VllmCpuDriver(VllmServer):
 
 
 def _with_cpu_defaults(context: EngineContext) -> EngineContext:
-    """Returns the context with the CPU's options and variables, and an emulated device for each worker.
+    """Returns the context with the CPU's variables, and an emulated device for each worker.
 
     What the operator has written wins.
     """
     options = options_in_effect(context)
     workers = count_workers(options, Remarks()) or 1
-    details = {} if _DETAILS_OPTION in options else {_DETAILS_OPTION: True}
     is_directory = context.model.startswith("/")
     offline = {"HF_HUB_OFFLINE": "1"} if is_directory else {}
     changes = {
         "devices": context.devices or tuple(range(min(workers, _MAX_DEVICES))),
-        "args": context.args | details,
         "env": _DEFAULT_ENV | offline | context.env,
     }
     return context.model_copy(update=changes)

@@ -58,6 +58,8 @@ REASONS: Final = {
     "host": "kvtierd always names it; the engine listens where it did",
     "port": "kvtierd always names it; clients reach the engine where they did",
     "middleware": "kvtierd's API guard: a key covers every route, and only kvtierd empties L1",
+    "allowed-media-domains": "no client can make it fetch a URL any more; if they must, list the domains in its args",
+    "enable-prompt-tokens-details": "the gateway counts each team's cached tokens",
     "shutdown-timeout": "lets running requests finish when the engine is stopped",
     "disable-access-log-for-endpoints": "keeps kvtierd's own polling out of the log",
     "no-disable-hybrid-kv-cache-manager": "this model needs it with the pool",

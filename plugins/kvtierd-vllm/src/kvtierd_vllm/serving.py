@@ -265,7 +265,7 @@ def quiet_access_log_argv(context: EngineContext) -> tuple[str, ...]:
     given = {_QUIET_OPTION, "disable-uvicorn-access-log"} & with_canonical_names(context.args).keys()
     if given or not _has_option(context, _QUIET_OPTION):
         return ()
-    return (f"--{_QUIET_OPTION}", "/health,/metrics")
+    return (f"--{_QUIET_OPTION}", "/health,/metrics,/metrics/")
 
 
 def plan_graceful_stop(context: EngineContext, remarks: Remarks) -> tuple[tuple[str, ...], StopPolicy]:
