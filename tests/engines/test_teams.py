@@ -1,5 +1,6 @@
 """Teams behind the gateway, on real vLLM and SGLang: neither finds anything of the other, and each is counted."""
 
+import concurrent.futures
 import random
 import re
 import string
@@ -196,9 +197,28 @@ def test_the_counted_tokens_are_the_engines_own_and_no_stream_gets_unasked_ones(
     )
 
 
-def test_a_stored_response_is_its_teams_alone(text_teams):
+def test_no_id_reaches_another_teams_request_or_response(text_teams):
     if is_sglang(text_teams):
-        pytest.skip("its store is off; the ids are changed as for vLLM")
+        assert_requests_are_apart(text_teams)
+    else:
+        assert_stored_responses_are_apart(text_teams)
+
+
+def assert_requests_are_apart(text_teams):
+    """SGLang refuses the id of a running request, and so tells of it."""
+    body = {"prompt": "a", "rid": "job", "max_tokens": 1}
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        long = pool.submit(
+            text_teams.ask, "red", "/v1/completions", body | {"max_tokens": 1000, "ignore_eos": True}
+        )
+        wait_until(
+            lambda: read_counters(text_teams.lab["e"], "sglang:num_running_reqs") == [1], 30, "it runs"
+        )
+        statuses = [text_teams.ask(team, "/v1/completions", body).status for team in ("blue", "red")]
+    assert (statuses, long.result().json["usage"]["completion_tokens"]) == ([200, 400], 1000)
+
+
+def assert_stored_responses_are_apart(text_teams):
     first = text_teams.ask(
         "red", "/v1/responses", {"input": "a secret", "max_output_tokens": 16, "store": True}
     )
