@@ -20,7 +20,7 @@ import os
 
 from kvtierd.base.clock import unix_seconds
 from kvtierd.base.files import unused_backup_path, write_atomic
-from kvtierd.errors import KvtierError, StateError
+from kvtierd.errors import StateError
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -33,7 +33,6 @@ if TYPE_CHECKING:
     Migration = Callable[[Content], Content]
 
 MAX_BYTES = 16 * 1024 * 1024
-_WRONG_CONTENT = (ValueError, KeyError, TypeError, AttributeError, IndexError, RecursionError, KvtierError)
 
 
 class StateFormat:
@@ -147,7 +146,7 @@ class StateFile:
             if len(data) > MAX_BYTES:
                 raise ValueError(f"it is larger than {MAX_BYTES} bytes")
             return parse(self.kind.decode(data))
-        except _WRONG_CONTENT as error:
+        except Exception as error:  # a parser may raise anything for damaged content, such as zlib.error
             self._is_damaged = True
             why = _summarise_error(error) if data else "it is empty"
             raise StateError(f"{self.path} cannot be used", why=why, code="state.damaged") from error

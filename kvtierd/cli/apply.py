@@ -58,7 +58,9 @@ _CaOption = Annotated[
 _ForceOption = Annotated[
     bool,
     typer.Option(
-        "--force", help="Drop the hosts' own edits of kvtierd.toml.", rich_help_panel=_CLUSTER_PANEL
+        "--force",
+        help="Drop the hosts' own edits of kvtierd.toml, and sign although most voters are silent.",
+        rich_help_panel=_CLUSTER_PANEL,
     ),
 ]
 RetireOption = Annotated[

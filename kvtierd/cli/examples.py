@@ -51,6 +51,7 @@ EXAMPLES: dict[str, dict[str, str]] = {
         "See on any node who has changed what": "kvtierctl history",
         "The same from the CA's directory": "kvtierctl history --cluster",
     },
+    "revisions fetch": {"Take a colleague's revision into the CA's copy": "kvtierctl revisions fetch"},
     "revisions allow": {"Let apply --cluster change this host": "kvtierctl revisions allow"},
     "revisions deny": {"Keep this host's settings as they are": "kvtierctl revisions deny"},
     "reload": {"Take the edited settings now, and restart the changed units later": "kvtierctl reload"},

@@ -204,8 +204,9 @@ class Wiring:
             self.hit_proofs.should_clients_wait,
             self._list_missing_engines,
             self._find_guarded_ports,
+            self._is_on_trial,
         )
-        self.traffic = traffic = TrafficMonitor(node, gateway, engines.scraper)
+        self.traffic = traffic = TrafficMonitor(node, gateway, engines.scraper, self._advise_on_outage)
         self.verdicts = ClientVerdicts(node, self.attempts.record, traffic)
 
         self.entry = ClusterEntry(node, self._clear_rollout_state)
@@ -302,7 +303,12 @@ class Wiring:
             self.settings_recorder,
         )
         self.revisions = RevisionService(
-            node, applier, self.judge, self._apply_revision, traffic.names_in_use
+            node,
+            applier,
+            self.judge,
+            self._apply_revision,
+            traffic.names_in_use,
+            self.verdicts.find_bad_change,
         )
         cluster = ClusterVerbs(node, pool, mastership, self.switchover)
         self.maintenance = MaintenanceVerbs(node, gateway.local)
@@ -688,6 +694,14 @@ class Wiring:
         Begins the drain of an engine that a gateway routes to.
         """
         return self.gateway.drain_before_stop(unit_id) or self.multi_host.why_not_stop(unit_id)
+
+    def _is_on_trial(self, unit: str) -> bool:
+        view = self.node.view(unit)
+        runs_change = view is not None and not view.stale
+        return runs_change and (self.judge.is_judging(unit) or self.verdicts.has_untried_change(unit))
+
+    def _advise_on_outage(self) -> str:
+        return self.revisions.advise_on_outage()
 
     def _why_unfit(self, unit_id: str) -> str:
         """Returns why an engine must get no requests (a hang, a broken part, or the proof of its hits), or ""."""

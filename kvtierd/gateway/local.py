@@ -416,6 +416,7 @@ class LocalGateway:
             behind_doors=behind_doors,
             local_urls=local_urls,
             direct_urls=sorted(nodes.keys() - behind_doors.keys() - local_urls.keys()),
+            on_trial=[url for url, entry in entries.items() if entry.is_on_trial],
             max_running_requests={each.url: each.max_running_requests for each in workers},
             reporting_cached_tokens=[each.url for each in workers if each.reports_cached_tokens],
         )

@@ -82,6 +82,7 @@ class GatewayMembership:
         old_worker: Returns its entry if it was started with older settings than the plan's.
         awaits_proof: Returns whether its first clients should wait a moment for the proof of its hits.
         missing: Returns the engines that peers expect here in vain. They are reported, so that gateways count them.
+        is_on_trial: Returns whether it runs a change that waits for a verdict.
 
     Attributes:
         local: The gateway's side on this node.
@@ -97,7 +98,9 @@ class GatewayMembership:
         awaits_proof: Callable[[str], bool] = lambda _: False,
         missing: Callable[[], tuple[EngineEntry, ...]] = tuple,
         find_guarded: FindGuarded = find_none_guarded,
+        is_on_trial: Callable[[str], bool] = lambda _: False,
     ) -> None:
+        self._is_on_trial = is_on_trial
         self._missing = missing
         self._awaits_proof = awaits_proof
         self._held_back: set[str] = set()  # the units that were left out for that in the last round
@@ -187,13 +190,14 @@ class GatewayMembership:
             )
             for view in views
         }
-        return {unit: self._add_api_key(self._add_pool(entry)) for unit, entry in entries.items()}
+        return {unit: self._add_api_key(self._add_hints(entry)) for unit, entry in entries.items()}
 
-    def _add_pool(self, entry: EngineEntry) -> EngineEntry:
+    def _add_hints(self, entry: EngineEntry) -> EngineEntry:
+        """Adds what the gateways' choice depends on."""
         node = self._node
         planned = node.plan.unit(entry.unit) if node.plan else None
         lacks_pool = planned is not None and not node.supervisor.running_spec(planned).uses_pool
-        return dataclasses.replace(entry, lacks_pool=lacks_pool)
+        return dataclasses.replace(entry, lacks_pool=lacks_pool, is_on_trial=self._is_on_trial(entry.unit))
 
     def _add_api_key(self, entry: EngineEntry) -> EngineEntry:
         """Reads a listed engine's key once for each instance, since the file may already hold that of the next."""

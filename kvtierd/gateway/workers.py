@@ -35,6 +35,7 @@ class EngineEntry:
         served_name, role: Those of its worker, also while it has none; "" if it is to have none.
         is_headless: It is a part of an engine whose HTTP API is on another node.
         lacks_pool: It neither saves to the pool nor loads from there.
+        is_on_trial: It runs a change that waits for a verdict, and so needs its share of the requests.
         api_key: The one that this instance requires; "" for none, ``None`` if that is not known.
     """
 
@@ -47,6 +48,7 @@ class EngineEntry:
     role: str = ""
     is_headless: bool = False
     lacks_pool: bool = False
+    is_on_trial: bool = False
     api_key: str | None = dataclasses.field(default=None, repr=False)
 
     @property

@@ -16,6 +16,7 @@ from kvtierd.base.tasks import BackgroundTasks, wait_for_event
 from kvtierd.errors import ClusterError
 from kvtierd.node.state import Node
 from kvtierd.revisions.ledger import Ledger
+from kvtierd.revisions.main_file import removes_peer
 from kvtierd.revisions.model import HostReport, Offer
 
 CALL_SECONDS = 5.0
@@ -93,7 +94,7 @@ class RevisionExchange:
 
     async def answer(self, name: str, offer: Offer) -> Offer:
         """Takes a peer's offer, and returns this node's. Raises ``ClusterError``."""
-        await self._ledger.accept(offer)
+        await self._accept(name, offer)
         self._record(name, offer)
         self._peer(name).told = self._ledger.offer(None)
         return self._ledger.offer(offer)
@@ -148,8 +149,16 @@ class RevisionExchange:
     async def _exchange(self, name: str, own: Offer) -> Offer:
         link = self._node.membership.network.link(name)
         offer = Offer.decode(await link.exchange_revision(own.encode(), CALL_SECONDS))
-        await self._ledger.accept(offer)
+        await self._accept(name, offer)
         return offer
+
+    async def _accept(self, name: str, offer: Offer) -> None:
+        """Takes no failure from a node that the revision removes, or a bad host could veto its own removal."""
+        await self._ledger.accept(offer.model_copy(update={"failure": None}))
+        revision = self._ledger.revision
+        is_news = revision is not None and self._ledger.entry.failure is None
+        if revision and offer.failure and is_news and not removes_peer(revision.content.text, name):
+            await self._ledger.record_failure(offer.failure)
 
     def _record(self, name: str, offer: Offer) -> None:
         peer = self._peer(name)

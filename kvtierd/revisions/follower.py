@@ -7,7 +7,7 @@ import dataclasses
 import functools
 from collections.abc import Awaitable, Callable, Sequence
 
-from kvtierd.base.clock import boottime_seconds
+from kvtierd.base.clock import boottime_seconds, unix_seconds
 from kvtierd.base.deadline import LONGEST_WAIT_SECONDS
 from kvtierd.base.sanitize import sanitize
 from kvtierd.base.secrets.redact import redact
@@ -39,6 +39,7 @@ from kvtierd.units.views import UnitView
 
 QUICK_RETRY_SECONDS = 3.0  # for an obstacle that is found without planning
 RETRY_SECONDS = 30.0
+NOTICE_SECONDS = 5.0  # in which the traffic monitor notices a restart
 _FOUND_WITHOUT_PLANNING = frozenset({NOT_ALLOWED, OWN_EDITS, "revision.edited-drop-in"})
 _CHANGED_MEANWHILE = "revision.files-changed"
 
@@ -72,6 +73,9 @@ class RevisionFollower:
         self._host = host
         self._judge = judge
         self._apply = apply
+        # From when the newest revision came until this host's verdict on it, if it has changed units in the rollout.
+        self._change_unix_seconds: tuple[float, float] | None = None
+        self._came_unix_seconds = 0.0
         self._goal: tuple[str, bool] | None = None
         # A cancelled job's apply goes on, and the next job must not read the files before that has ended.
         self._files_lock = asyncio.Lock()
@@ -85,6 +89,8 @@ class RevisionFollower:
         goal = (report.revision_id, report.is_way_back)
         if goal != self._goal:
             self._goal = goal
+            self._change_unix_seconds = None
+            self._came_unix_seconds = unix_seconds()
             self.checks = self.checks if report.is_way_back else ()
             self._exchange.restart_waiting()
             self.job.cancel()
@@ -92,6 +98,14 @@ class RevisionFollower:
         is_finished = report.stage is HostStage.DONE and (report.is_settled or self._ledger.entry.failure)
         if not is_finished:
             self.job.start(self._follow, revision)
+
+    def has_brought(self, change_unix_seconds: float) -> bool:
+        """Returns whether the newest revision has made a change of that time, and is still in force here."""
+        revision = self._ledger.revision
+        if revision is None or self._change_unix_seconds is None:
+            return False
+        first_seconds, last_seconds = self._change_unix_seconds
+        return first_seconds <= change_unix_seconds <= last_seconds and self.runs(revision.content.text)
 
     def wanted_text(self, revision: ClusterRevision) -> str | None:
         """Returns what the cluster wants in this host's main file; ``None`` if that may stay as it is."""
@@ -211,7 +225,9 @@ class RevisionFollower:
                 is_rollback=goes_back,
             )
         except KvtierError as error:
-            if ledger.is_withdrawn or error.stable_code in {_CHANGED_MEANWHILE, NOT_ALLOWED}:
+            # A host's own trouble is no verdict on the change. It blocks this host, which tries again.
+            cannot_write = isinstance(error, StateError) or error.stable_code == "settings.not-written"
+            if ledger.is_withdrawn or cannot_write or error.stable_code in {_CHANGED_MEANWHILE, NOT_ALLOWED}:
                 raise
             verdict = RolloutVerdict.BAD
             why = error.message_with_reason()
@@ -228,6 +244,9 @@ class RevisionFollower:
         # Before the report: a peer that heard of DONE first would follow.
         if verdict is RolloutVerdict.BAD:
             await self._fail_revision(why)
+        # A host that catches up after the rollout has a problem of its own, and moves no other.
+        if not goes_back and ledger.report.effect.units and not self._exchange.settled_peers():
+            self._change_unix_seconds = (self._came_unix_seconds, unix_seconds() + NOTICE_SECONDS)
         may_turn_bad = verdict is RolloutVerdict.UNPROVEN and not ledger.is_withdrawn
         untried = self._find_untried(ledger.report.effect.units) if may_turn_bad else []
         await ledger.update_report(

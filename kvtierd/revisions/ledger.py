@@ -87,7 +87,9 @@ class Ledger:
 
     def _parse(self, content: dict[str, Any]) -> tuple[_Stored, ClusterRevision | None]:
         stored = _Stored.model_validate(content)
-        revision = unpack_revision(stored.entries[-1].signed) if stored.entries else None
+        # All of them, so that damage shows now and not in a later ``history``.
+        revisions = [unpack_revision(entry.signed) for entry in stored.entries]
+        revision = revisions[-1] if revisions else None
         if revision is not None and revision.cluster != self._node.settings.cluster.name:
             return _Stored(), None  # the host has joined another cluster
         return stored, revision

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import tomllib
@@ -28,6 +29,14 @@ def digest_of(text: str) -> str:
     except tomllib.TOMLDecodeError:
         values = text
     return hashlib.sha256(json.dumps(values, sort_keys=True, default=str).encode()).hexdigest()[:32]
+
+
+def removes_peer(text: str | None, name: str) -> bool:
+    """Returns whether the signed text lists the cluster's peers, and not this one."""
+    with contextlib.suppress(tomllib.TOMLDecodeError, LookupError, TypeError):
+        peers = tomllib.loads((text or "").removeprefix("\ufeff"))["cluster"]["peers"]
+        return name not in [peer["name"] for peer in peers]
+    return False
 
 
 def text_of(copy: FileCopy) -> str:

@@ -47,6 +47,17 @@ class Head:
         return not is_settled and any(each.failure for each in self.progress)
 
     @property
+    def is_withdrawn(self) -> bool:
+        return self.revision is not None and self.revision.takes_back and self.has_failed
+
+    @property
+    def wanted_text(self) -> str | None:
+        """What the hosts run, or are on their way to; ``None`` if each has a file of its own."""
+        if self.revision is None:
+            return None
+        return (self.revision.earlier if self.is_withdrawn else self.revision.content).text
+
+    @property
     def has_rival(self) -> bool:
         return len({held for each in self.progress for held in each.held}) > 1
 

@@ -26,10 +26,12 @@ from kvtierd.revisions.model import (
     HostStage,
     Offer,
     Progress,
+    RevisionFailure,
     SignedRevision,
 )
 from kvtierd.revisions.order import find_awaited_hosts
 from kvtierd.revisions.signature import verify_revision
+from kvtierd.rollout.client_verdicts import BadChange
 from kvtierd.rollout.verdict.checks import RolloutVerdict
 from kvtierd.rollout.verdict.judge import ChangeJudge
 
@@ -62,8 +64,11 @@ class RevisionService:
         judge: ChangeJudge,
         apply: Callable[[Sequence[str]], Awaitable[pb.ReloadReply]],
         names_in_use: Callable[[], Collection[str]],
+        find_bad_change: Callable[[], BadChange | None],
     ) -> None:
         self._node = node
+        self._find_bad_change = find_bad_change
+        self._failing = Job("fail a revision that turns clients away")
         self.ledger = Ledger(node)
         self._exchange = RevisionExchange(node, self.ledger)
         self._host = HostCheck(node, self.ledger, applier, names_in_use)
@@ -82,6 +87,30 @@ class RevisionService:
         if self._revision is not None and not self._is_closed:
             self._exchanging.start(self._exchange.run)
             self._follower.follow_goal()
+            self._fail_for_outage()
+
+    def _fail_for_outage(self) -> None:
+        """An outage takes half a minute to show, and so may come after every host's verdict."""
+        bad = self._find_bad_change() if self.ledger.entry.failure is None else None
+        if bad is not None and self._follower.has_brought(bad.at_unix_seconds):
+            failure = RevisionFailure(
+                revision_id=self.ledger.entry.signed.id, node=self._node.name, why=bad.harm
+            )
+            self._failing.start(self.ledger.record_failure, failure)
+
+    def advise_on_outage(self) -> str:
+        """Returns what ends an outage since a change, if that was a revision; else ""."""
+        revision = self._revision
+        if revision is None or self.ledger.entry.failure is None:
+            return ""
+        if self.ledger.is_withdrawn:
+            is_under_way = not all(report.has_ended for report in self._exchange.reports().values())
+            return (
+                f"revision {revision.number} is being taken back; kvtierctl status --cluster"
+                if is_under_way
+                else ""
+            )
+        return f"kvtierctl rollback --cluster takes revision {revision.number} back"
 
     def is_in_progress_on(self, node: str) -> bool:
         """Returns whether the node's last report shows it in the middle of the newest revision."""
@@ -91,6 +120,7 @@ class RevisionService:
     def cancel(self) -> None:
         self._is_closed = True
         self._exchanging.cancel()
+        self._failing.cancel()
         self._exchange.calls.cancel()
         self._follower.job.cancel()
 

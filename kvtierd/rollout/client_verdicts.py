@@ -5,7 +5,7 @@ Nothing here restarts a unit, and nothing here keeps or restores an API key that
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.node.state import Node
@@ -15,6 +15,13 @@ from kvtierd.traffic.counts import FAILURES, SERVED, WINDOW_SECONDS, count_in_cl
 from kvtierd.traffic.monitor import TrafficMonitor
 
 FIRST_REQUEST_SECONDS: Final = 5.0  # for so long, a changed engine that was in use waits for a request
+
+
+class BadChange(NamedTuple):
+    """A change since which clients are turned away, and what they get."""
+
+    at_unix_seconds: float
+    harm: str
 
 
 class ClientVerdicts:
@@ -85,16 +92,22 @@ class ClientVerdicts:
             return now - watch.ready_seconds < WINDOW_SECONDS
         return not responses[SERVED] and now - watch.ready_seconds < FIRST_REQUEST_SECONDS
 
-    def bad_change_unix_seconds(self) -> float | None:
-        """Returns when this node made the change since which clients are turned away; ``None`` if it made none.
+    def has_untried_change(self, unit: str) -> bool:
+        """Returns whether the engine runs a change with which no clients have been served or turned away yet."""
+        return self._record.get_or_empty(unit).last_change is not None
 
-        An outage does not count if undoing the change could bring back an old API key.
-        """
-        outages = [outage for outage in self._traffic.outages() if self._node.name in outage.changed_nodes]
-        ages = [
-            outage.change_age_seconds for outage in outages if not self._may_restore_api_key(outage.failure)
+    def bad_change_unix_seconds(self) -> float | None:
+        bad = self.find_bad_change()
+        return bad.at_unix_seconds if bad is not None else None
+
+    def find_bad_change(self) -> BadChange | None:
+        """Returns this node's earliest one. An outage does not count if undoing it could bring back an old API key."""
+        changes = [
+            BadChange(unix_seconds() - outage.change_age_seconds, outage.problem.message)
+            for outage in self._traffic.outages()
+            if self._node.name in outage.changed_nodes and not self._may_restore_api_key(outage.failure)
         ]
-        return unix_seconds() - max(ages) if ages else None
+        return min(changes, default=None)
 
     def _may_restore_api_key(self, failure: str) -> bool:
         """Returns whether undoing the last change of settings over this failure could bring back an old API key."""

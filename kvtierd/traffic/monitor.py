@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+import dataclasses
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
@@ -71,11 +72,21 @@ class _StoredTraffic(Record):
 class TrafficMonitor:
     """Knows the clients of this node's gateway and engines, and hears of those of the other gateways.
 
+    Args:
+        advise: Returns what ends an outage since a change, where that is not a rollback on the host; else "".
+
     Attributes:
         gateway_scraper: The observer polls it.
     """
 
-    def __init__(self, node: Node, gateway: GatewayMembership, engine_scraper: EngineScraper) -> None:
+    def __init__(
+        self,
+        node: Node,
+        gateway: GatewayMembership,
+        engine_scraper: EngineScraper,
+        advise: Callable[[], str] = str,
+    ) -> None:
+        self._advise = advise
         self.gateway_scraper = GatewayScraper()
         self.job = Job("save what is known of the clients")
         self._node = node
@@ -360,7 +371,12 @@ class TrafficMonitor:
 
     def problems(self) -> list[Problem]:
         """Returns each outage whose clients still fail, and each engine that lacks the expected hits."""
-        return [*(problem_of(outage) for outage in self.outages() if outage.is_current), *self._lost_hits]
+        return [*(self._describe(outage) for outage in self.outages() if outage.is_current), *self._lost_hits]
+
+    def _describe(self, outage: Traffic.Outage) -> Problem:
+        problem = problem_of(outage)
+        advice = self._advise() if outage.changed_nodes else ""
+        return dataclasses.replace(problem, hint=advice) if advice else problem
 
     def is_outage_suspected(self, models: Collection[str] | None) -> bool:
         """Returns whether one of these models (``None``: any) may have an outage at this node's gateway or engines."""

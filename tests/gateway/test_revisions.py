@@ -52,8 +52,7 @@ class Lab(Cluster):
             {
                 "cluster": merge(cluster, {"insecure": None, "peers": self.peers[:5]}),
                 "pool": {"dram": "64MiB"},
-                # By prefix, the clients' few prompts would all avoid an engine that has restarted.
-                "gateway": {"nodes": ["e"], "policy": "round_robin", **gateway},
+                "gateway": {"nodes": ["e"], **gateway},
                 "engine": {"ref": {"plugin": "refengine", "nodes": SERVING, **ENGINE}},
             }
         )
@@ -142,7 +141,7 @@ def lab():
 def no_request_fails(lab):
     with Load(lab.url, lab.texts, clients=2, pause_seconds=0.1) as load:
         load.wait_for_more(10)
-        yield
+        yield load
         load.wait_for_more(10)
     assert errors(load.answers) == []
 
@@ -204,6 +203,55 @@ def test_a_changed_option_and_its_rollback_reach_every_host(lab):
     assert "@" in rows[1]["author"]
     assert "env.OPTION" in rows[1]["changes"][0]
     lab.kvtierctl("history", "--cluster")
+
+
+def test_a_change_that_fails_every_request_stops_at_its_first_host(lab, no_request_fails):
+    """The clients' few prompts are all cached elsewhere, so by cost alone the restarted engine would get none."""
+    lab.set_option("warm")
+    lab.kvtierctl("apply", "--cluster", *QUICKLY)
+    before = lab.pids()
+    lab.edit({"engine": {"ref": {"args": {"max-model-len": 64}}}})
+    limits = ("--window", "5", "--warmup", "0", "--min-requests", "5")
+    assert "verdict: bad" in lab.kvtierctl("apply", "--cluster", "--wait", *limits, "--rollback", exit_code=1)
+    lab.wait_for_copy()
+    assert [name for name, pid in lab.pids().items() if pid != before[name]] == ["a"]
+    lab.wait_for_health()
+    no_request_fails.answers.clear()
+
+
+def test_an_old_copy_undoes_no_revision_of_a_colleague(lab):
+    lab.set_option("old")
+    lab.kvtierctl("apply", "--cluster", *QUICKLY)
+    other = lab.ca / "other.toml"
+    other.write_text(lab.copy.read_text())
+    lab.edit({"gateway": {"queue_size": 77}})
+    lab.kvtierctl("apply", "--cluster", *QUICKLY)
+
+    other.write_text(other.read_text().replace('"old"', '"new"  # mine'))
+    refusal = lab.kvtierctl("-s", other.name, "apply", "--cluster", *QUICKLY, exit_code=1)
+    assert ("revision.outdated-copy" in refusal, "gateway.queue_size" in refusal) == (True, True)
+    lab.kvtierctl("-s", other.name, "revisions", "fetch")
+    lab.kvtierctl("-s", other.name, "apply", "--cluster", *QUICKLY)
+    assert ("# mine" in lab["a"].settings.read_text(), "77" in lab["a"].settings.read_text()) == (True, True)
+
+    lab.set_option("in conflict")
+    lab.kvtierctl("apply", "--cluster", exit_code=1)
+    assert "make them again" in lab.kvtierctl("revisions", "fetch", exit_code=1)
+    lab.wait_for_copy()
+
+
+def test_a_host_that_cannot_write_is_no_verdict_and_catches_up(lab):
+    lab.set_option("room")
+    lab.kvtierctl("apply", "--cluster", *QUICKLY)
+    blocked = next(lab["b"].directory.rglob("revisions.json"))
+    blocked.unlink()
+    blocked.mkdir()
+    lab.set_option("full disk")
+    output = lab.kvtierctl("apply", "--cluster", *QUICKLY, "--rollback", exit_code=1)
+    assert ("verdict: unproven" in output, "in force on a, c, d and e" in output) == (True, True)
+    assert lab.codes(lab["b"]) == ["revision.differs"]
+    blocked.rmdir()
+    lab.wait_for_copy()
 
 
 def test_a_new_model_and_a_new_host_take_one_command_each(lab):

@@ -288,6 +288,8 @@ MUTANTS = (
            Head.proven.fget, "if has_passed else", "if False else", "11"),
     Mutant("revisions: the file is applied", "revision_is_tried_by_all_parts_together",
            RevisionFollower._write_and_apply, "await self._apply(retired_names)", "pb.ReloadReply()", "11"),
+    Mutant("revisions: a late outage fails the one that it has begun with", "revision_fails_by_an_outage_after_its_verdict",
+           RevisionFollower.has_brought, "return first_seconds", "return False and first_seconds"),
     Mutant("revisions: an unproven verdict can turn bad", "revision_does_not_settle_while_untried",
            RevisionFollower._watch_untried_units, "elif failed is not None:", "elif False:", "11"),
     Mutant("revisions: untried units keep one from settling", "revision_does_not_settle_while_untried",

@@ -61,6 +61,9 @@ class RevisionSteps(Steps):
     async def rollback_cluster(self, name, *flags):
         await self.signer.roll_back(self._world.hosts[name], flags)
 
+    def pause_clients(self, seconds):
+        self._world.clients.paused_until_seconds = self._world.now_seconds + float(seconds)
+
     def fill_memory(self, hosts, seconds):
         super().fill_memory(hosts, seconds)
         self._judge.revisions.note_fault(float(seconds))

@@ -20,6 +20,7 @@ from kvtierd.cli.apply_text import cost_lines, setting_lines
 from kvtierd.cli.common import is_interactive, operator_name, print_json, print_text, warn
 from kvtierd.cli.interruption import set_interrupt_notice
 from kvtierd.cli.revisions.nodes import ClusterNodes, find_cluster_file
+from kvtierd.cli.revisions.own_copy import OwnCopy
 from kvtierd.cli.revisions.wait import RevisionOutcome, wait_for_outcome
 from kvtierd.cluster.certificates.bundle import can_operators_read
 from kvtierd.control.messages import message_dict
@@ -31,9 +32,8 @@ from kvtierd.revisions.model import DRAFT_NUMBER, ClusterRevision, Content, Host
 from kvtierd.revisions.order import find_first_hosts
 from kvtierd.revisions.proposal import Head, complete_revision, find_lost_names, is_signed_already
 from kvtierd.rollout.verdict.checks import RolloutVerdict, Thresholds
-from kvtierd.settings.copies import copy_settings_files, load_and_copy
+from kvtierd.settings.copies import load_and_copy
 from kvtierd.settings.difference import replaced_gateway_keys
-from kvtierd.settings.restore import replace_file
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,6 +64,7 @@ def apply_to_cluster(options: ClusterOptions) -> None:
         )
     with change.nodes:
         head = change.nodes.find_head()
+        change.copy.refuse_if_outdated(head, change.text)
         change.run(head, Content(number=head.number + 1, text=change.text), is_rollback=False)
 
 
@@ -110,6 +111,8 @@ class _ClusterChange:
         self.text = text_of(copies[0])
         self._drop_ins = [copy.drop_in for copy in copies[1:]]
         self.nodes = ClusterNodes(settings.cluster, options.ca, self.file)
+        self.copy = OwnCopy(self.file, self.nodes)
+        self._voters = settings.cluster.voters
         self._report: dict[str, Any] = {"dry_run": options.dry_run}
 
     def run(self, head: Head, content: Content, *, is_rollback: bool) -> None:
@@ -132,7 +135,7 @@ class _ClusterChange:
             self._print(f"revision {revision.number} has these settings, and {state}")
         else:
             revision = complete_revision(draft, head.number + 1, previews, setting_lines(changed))
-            self._refuse_return_of_keys(changed)
+            self._refuse_return_of_keys(changed, is_rollback=is_rollback)
             self._print(*_describe_change(changed, costs, previews))
         self._print(*(f"left out: {name}: {why}" for name, why in self._left_out(previews).items()))
         if self._drop_ins and not is_rollback:
@@ -148,10 +151,11 @@ class _ClusterChange:
             self._finish("dry run: nothing was changed")
             return
         if revision is not head.revision:
+            self._refuse_minority()
             revision = self._confirm(revision, previews, costs)
             self._hand_over(revision)
-        if is_rollback:
-            self._restore_own_copy(content)
+        if not is_rollback or self._restore_own_copy(content):
+            self.copy.record_origin(revision)
         if options.wait:
             self._wait(revision)
         else:
@@ -185,9 +189,27 @@ class _ClusterChange:
             left_out[name] = later if is_away else error.one_line()
         return left_out
 
-    def _refuse_return_of_keys(self, changed: Sequence[pb.ChangedSetting]) -> None:
+    def _refuse_minority(self) -> None:
+        """Raises ``ClusterError`` where the other side of a split may have newer revisions, to which this one would lose."""
+        silent = [name for name in self._voters if name in self.nodes.silent]
+        if 2 * len(silent) > len(self._voters) and not self._options.force:
+            raise ClusterError(
+                f"nothing was changed: most voters do not answer: {join_names(silent)}",
+                why="they may have a newer revision",
+                hint="apply again when they are back; if they are off, --force signs it all the same",
+                code="revision.no-majority",
+            )
+
+    def _refuse_return_of_keys(self, changed: Sequence[pb.ChangedSetting], *, is_rollback: bool) -> None:
         """Raises ``SettingsError`` if the way back has an old key: whoever replaces one may be locking somebody out."""
-        if self._options.takes_back and (keys := replaced_gateway_keys(changed)):
+        keys = replaced_gateway_keys(changed)
+        if keys and is_rollback:
+            raise SettingsError(
+                f"nothing was changed: that would bring back the earlier {join_names(keys)}",
+                hint="undo the other changes in the CA's copy, and run kvtierctl apply --cluster",
+                code="rollback.old-key",
+            )
+        if keys and self._options.takes_back:
             raise SettingsError(
                 f"nothing was changed: --rollback could bring back the earlier {join_names(keys)}",
                 hint="leave out --rollback",
@@ -235,24 +257,23 @@ class _ClusterChange:
         outcome = wait_for_outcome(self.nodes, revision, self._options.limits, is_quiet=self._options.as_json)
         self._print(*outcome.lines())
         self._report |= outcome.json_fields()
-        if outcome.way_back is not None:
-            self._restore_own_copy(revision.earlier)
+        if outcome.way_back is not None and self._restore_own_copy(revision.earlier):
+            self.copy.record_origin(revision, is_way_back=True)
         self._finish(_describe_what_stays(revision, outcome))
         raise typer.Exit(1 if outcome.verdict in {RolloutVerdict.BAD, RolloutVerdict.UNPROVEN} else 0)
 
-    def _restore_own_copy(self, content: Content) -> None:
-        """Puts the earlier text into the CA's copy, or the next apply would bring the change again."""
+    def _restore_own_copy(self, content: Content) -> bool:
+        """Puts the earlier text into the CA's copy, and returns whether that has worked."""
         if content.text is None:
             warn(f"undo the edit in {self.file} yourself: each host has gone back to a file of its own")
-            return
+            return False
         try:
-            present = copy_settings_files(self.file)[0]
-            if text_of(present) != content.text:
-                earlier = present.model_copy(update={"content": content.text.encode()})
-                kept = replace_file(self.file, earlier, keeps_backup=True)
+            if kept := self.copy.replace(content.text):
                 self._print(f"{self.file} is restored too; what it had is kept as {kept}")
         except (OSError, SettingsError) as error:
             warn(f"undo the edit in {self.file} yourself: {getattr(error, 'why', error)}")
+            return False
+        return True
 
     def _print(self, *lines: str) -> None:
         if lines and not self._options.as_json:
@@ -300,5 +321,8 @@ def _describe_what_stays(revision: ClusterRevision, outcome: RevisionOutcome) ->
     if outcome.verdict is RolloutVerdict.BAD:
         return "the bad settings stay in force where they were applied; kvtierctl rollback --cluster takes them back"
     if outcome.verdict is RolloutVerdict.UNPROVEN:
-        return "the revision stays in force; kvtierctl rollback --cluster takes it back"
+        hosts = join_names(outcome.applied_on, at_most=8) or "no host yet"
+        return (
+            f"the revision is in force on {hosts}, without proof; kvtierctl rollback --cluster takes it back"
+        )
     return ""

@@ -30,7 +30,8 @@ ALLOWED_TEXT = (
 )
 
 revisions_app = typer.Typer(
-    help="Let the CA's key change this host's settings, or not.", no_args_is_help=True
+    help="Let the CA's key change this host's settings or not, and update the CA's copy.",
+    no_args_is_help=True,
 )
 
 
@@ -89,6 +90,41 @@ def _history_lines(row: HistoryRow) -> list[str]:
         head += f", back to {f'revision {row.returns_to}' if row.returns_to else 'the files from before revision 1'}"
     failure = [f"      {row.outcome.upper()}: {row.why}"] if row.why else []
     return [head, *(f"      {change}" for change in row.changes or ["no setting changed"]), *failure]
+
+
+@revisions_app.command()
+def fetch(ca: CaOption = Path(), settings: SettingsOption = None, as_json: JsonOption = False) -> None:
+    """Bring the CA's copy of the settings up to the cluster's newest revision, and keep its own edits.
+
+    Run it in the CA's directory. What the copy had is kept under another name. If an edit conflicts with the revision,
+    the copy gets the signed text alone, and the exit status is 1.
+
+    JSON: revision, kept_as (null if nothing has changed), has_own_edits_merged.
+    """
+    from kvtierd.cli.revisions.nodes import ClusterNodes, find_cluster_file
+    from kvtierd.cli.revisions.own_copy import OwnCopy
+
+    file = find_cluster_file(settings, ca)
+    with ClusterNodes(load_selected_settings(file).cluster, ca, file) as nodes:
+        head = nodes.find_head()
+        kept, is_merged = OwnCopy(file, nodes).fetch(head)
+    source = (
+        f"the settings from before the withdrawn revision {head.number}"
+        if head.is_withdrawn
+        else f"revision {head.number}"
+    )
+    if as_json:
+        print_json(
+            {"revision": head.number, "kept_as": kept and str(kept), "has_own_edits_merged": is_merged}
+        )
+    elif kept is None:
+        print_text(f"{file} has {source} already")
+    elif is_merged:
+        print_text(f"{file} now has {source}, with your own edits; what it had is kept as {kept}")
+    else:
+        print_text(f"{file} now has {source}. Your edits do not fit onto that; make them again from {kept}")
+    if not is_merged:
+        raise typer.Exit(1)
 
 
 @revisions_app.command()

@@ -30,6 +30,7 @@ class RevisionOutcome:
         hosts: A few words for each host.
         checks: Of the hosts that have tried it first, by host.
         way_back: How the way back has ended, if the revision was withdrawn.
+        applied_on: The hosts that have applied it.
     """
 
     verdict: RolloutVerdict
@@ -37,6 +38,7 @@ class RevisionOutcome:
     hosts: Mapping[str, str]
     checks: Mapping[str, Sequence[RolloutCheck]] = dataclasses.field(default_factory=dict)
     way_back: RevisionOutcome | None = None
+    applied_on: Sequence[str] = ()
 
     def lines(self) -> list[str]:
         lines = []
@@ -128,7 +130,9 @@ def _judge_progress(
     hosts = {name: _describe_host(progress, name) for name in progress.nodes}
     verdict, why = combine_verdicts(progress.nodes, progress.reports, progress.absent)
     if progress.failure is None:
-        return RevisionOutcome(verdict, why, hosts, checks)
+        applied = {HostStage.TRYING, HostStage.FOLLOWING, HostStage.DONE}
+        applied_on = sorted(name for name, report in progress.reports.items() if report.stage in applied)
+        return RevisionOutcome(verdict, why, hosts, checks, applied_on=applied_on)
     way_back = RevisionOutcome(verdict, why, hosts) if revision.takes_back else None
     return RevisionOutcome(
         RolloutVerdict.BAD, f"{progress.failure.node}: {progress.failure.why}", hosts, checks, way_back

@@ -32,6 +32,7 @@ CA_CERTIFICATE = "ca.pem"
 CA_KEY = "ca.key"
 # A node's clock may be behind that of the machine that issues.
 BACKDATE = datetime.timedelta(minutes=10)
+OPERATOR_BACKDATE = datetime.timedelta(days=1)  # nothing keeps the clock of a laptop with those of the nodes
 _MAX_BYTES = 1024 * 1024
 _ORGANIZATION = "kvtierd"
 _SIGNATURE_PADDING = padding.PSS(padding.MGF1(hashes.SHA256()), padding.PSS.DIGEST_LENGTH)
@@ -152,7 +153,9 @@ class CertificateAuthority:
         until = began + datetime.timedelta(days=OPERATOR_DAYS)
         subject = _distinguished_name("kvtierctl")
         certificate = (
-            _make_certificate_builder(subject, self.certificate.subject, key, began - BACKDATE, until)
+            _make_certificate_builder(
+                subject, self.certificate.subject, key, began - OPERATOR_BACKDATE, until
+            )
             .add_extension(
                 x509.SubjectAlternativeName([x509.DNSName(operator_name(cluster))]), critical=False
             )

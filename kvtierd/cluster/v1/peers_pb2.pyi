@@ -1026,7 +1026,7 @@ class ReportWorkersRequest(_message.Message):
     def __init__(self, cluster: _Optional[str] = ..., sender: _Optional[str] = ..., engines: _Optional[_Iterable[_Union[ReportedEngine, _Mapping]]] = ..., retired_names: _Optional[_Iterable[str]] = ..., door: _Optional[_Union[ReportWorkersRequest.Door, _Mapping]] = ..., is_door_only: _Optional[bool] = ...) -> None: ...
 
 class ReportedEngine(_message.Message):
-    __slots__ = ("unit", "instance", "listing", "reason", "id", "url", "model", "role", "bootstrap_port", "local_only", "served_name", "handover", "rank_ports", "is_headless", "api_key", "lacks_pool", "max_running_requests", "reports_cached_tokens")
+    __slots__ = ("unit", "instance", "listing", "reason", "id", "url", "model", "role", "bootstrap_port", "local_only", "served_name", "handover", "rank_ports", "is_headless", "api_key", "lacks_pool", "max_running_requests", "reports_cached_tokens", "is_on_trial")
     UNIT_FIELD_NUMBER: _ClassVar[int]
     INSTANCE_FIELD_NUMBER: _ClassVar[int]
     LISTING_FIELD_NUMBER: _ClassVar[int]
@@ -1045,6 +1045,7 @@ class ReportedEngine(_message.Message):
     LACKS_POOL_FIELD_NUMBER: _ClassVar[int]
     MAX_RUNNING_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     REPORTS_CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    IS_ON_TRIAL_FIELD_NUMBER: _ClassVar[int]
     unit: str
     instance: str
     listing: str
@@ -1063,7 +1064,8 @@ class ReportedEngine(_message.Message):
     lacks_pool: bool
     max_running_requests: int
     reports_cached_tokens: bool
-    def __init__(self, unit: _Optional[str] = ..., instance: _Optional[str] = ..., listing: _Optional[str] = ..., reason: _Optional[str] = ..., id: _Optional[str] = ..., url: _Optional[str] = ..., model: _Optional[str] = ..., role: _Optional[str] = ..., bootstrap_port: _Optional[int] = ..., local_only: _Optional[bool] = ..., served_name: _Optional[str] = ..., handover: _Optional[str] = ..., rank_ports: _Optional[_Iterable[int]] = ..., is_headless: _Optional[bool] = ..., api_key: _Optional[str] = ..., lacks_pool: _Optional[bool] = ..., max_running_requests: _Optional[int] = ..., reports_cached_tokens: _Optional[bool] = ...) -> None: ...
+    is_on_trial: bool
+    def __init__(self, unit: _Optional[str] = ..., instance: _Optional[str] = ..., listing: _Optional[str] = ..., reason: _Optional[str] = ..., id: _Optional[str] = ..., url: _Optional[str] = ..., model: _Optional[str] = ..., role: _Optional[str] = ..., bootstrap_port: _Optional[int] = ..., local_only: _Optional[bool] = ..., served_name: _Optional[str] = ..., handover: _Optional[str] = ..., rank_ports: _Optional[_Iterable[int]] = ..., is_headless: _Optional[bool] = ..., api_key: _Optional[str] = ..., lacks_pool: _Optional[bool] = ..., max_running_requests: _Optional[int] = ..., reports_cached_tokens: _Optional[bool] = ..., is_on_trial: _Optional[bool] = ...) -> None: ...
 
 class ReportWorkersReply(_message.Message):
     __slots__ = ("routed", "excluded", "running", "problem", "counts", "traffic", "certificate", "way")

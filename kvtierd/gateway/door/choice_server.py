@@ -42,6 +42,7 @@ class ChoiceServer:
             lane.only_decodes = facts.only_decodes
             lane.tells_load = facts.tells_load
             lane.max_running_requests = facts.max_running_requests
+            lane.is_on_trial = facts.is_on_trial
             lanes.append(lane)
         return lanes
 

@@ -35,6 +35,7 @@ RENEWED_SHARE: Final = 0.05  # of each prompt, which counts as stored anew: its 
 REQUEST_TOKENS: Final = 256  # what a request costs even with a full hit, so that equal ones spread
 DECODE_REQUEST_TOKENS: Final = 4000  # a request slows each step of decode as much as these tokens of context
 CONTEXT_COST: Final = 0.25  # of a token that a decode lane holds; with more, sessions leave their L1
+MAX_REQUESTS_AHEAD: Final = 10  # of its share, which count for a lane on trial when it falls behind
 
 DEFAULT_L1_TOKENS: Final = 500_000
 POOL_TO_L1: Final = 2  # the pool's assumed size, as a multiple of all L1 of its engines
@@ -127,6 +128,8 @@ class Lane:
         only_decodes: It gets the prompt's KV from a prefill engine.
         tells_load: Its engine says how many requests run and wait, and how full L1 is.
         max_running_requests: 0 if that is not known.
+        is_on_trial: Its engine runs a change, whose verdict needs requests.
+        owed_requests: On trial, how far it is behind its share of them.
         backlog_tokens: The work of its requests that have no first token yet.
         held_tokens: The prompts of all its open requests.
         running_tokens: Those of them that have had their first token.
@@ -141,6 +144,8 @@ class Lane:
     only_decodes: bool = False
     tells_load: bool = False
     max_running_requests: int = 0
+    is_on_trial: bool = False
+    owed_requests: float = 0.0
     backlog_tokens: int = 0
     open_requests: int = 0
     held_tokens: int = 0
@@ -222,7 +227,7 @@ class Chooser:
         for lane in self.follow_session(lanes, session) if session else lanes:
             known = lane.l1.count_known(blocks)
             offers.append((lane, known, _estimate_work(lane, blocks, known, pool_tokens)))
-        lane, known, work_tokens = self._choose(offers, blocks)
+        lane, known, work_tokens = _share_with_trials(offers, self._choose(offers, blocks))
         outlook = self._look_ahead(offers, blocks, max(known, known_to_pool if lane.has_pool else 0))
         lane.last_turn = next(self._turns)
         lane.intake_tokens += lane.l1.add(blocks, known)
@@ -283,6 +288,21 @@ class Chooser:
 
 _Offer = tuple[Lane, int, int]
 """A lane, the leading blocks that its L1 holds, and the request's work there."""
+
+
+def _share_with_trials(offers: list[_Offer], best: _Offer) -> _Offer:
+    """A restarted engine has nothing cached, so by cost alone it could get no request, and a bad change no verdict."""
+    on_trial = [offer for offer in offers if offer[0].is_on_trial]
+    if len(on_trial) in {0, len(offers)}:
+        return best
+    for lane, _, _ in on_trial:
+        lane.owed_requests += 1 / len(offers)
+    most_owed = max(on_trial, key=lambda offer: offer[0].owed_requests)
+    chosen = most_owed if most_owed[0].owed_requests >= 1 else best
+    lane, _, _ = chosen
+    if lane.is_on_trial:
+        lane.owed_requests = max(lane.owed_requests - 1, -MAX_REQUESTS_AHEAD)
+    return chosen
 
 
 def _estimate_work(lane: Lane, blocks: Blocks, known_blocks: int, pool_tokens: int) -> int:

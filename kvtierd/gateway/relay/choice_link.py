@@ -36,6 +36,7 @@ class LaneFacts(_Message):
     only_decodes: bool
     tells_load: bool = False
     max_running_requests: _Count = 0
+    is_on_trial: bool = False
 
 
 class KnownLanes(_Message, tag=1):

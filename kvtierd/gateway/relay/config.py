@@ -43,6 +43,7 @@ class RelayFacts:
         direct_urls: Those of all other engines.
         max_running_requests: By URL, where the engine's driver tells it.
         reporting_cached_tokens: The URLs of the engines whose answers count cached tokens whenever there are some.
+        on_trial: The URLs of the engines that run a change which waits for a verdict.
     """
 
     models: list[str] = dataclasses.field(default_factory=list)
@@ -58,6 +59,7 @@ class RelayFacts:
     direct_urls: list[str] = dataclasses.field(default_factory=list)
     max_running_requests: dict[str, int] = dataclasses.field(default_factory=dict)
     reporting_cached_tokens: list[str] = dataclasses.field(default_factory=list)
+    on_trial: list[str] = dataclasses.field(default_factory=list)
 
     def encode(self) -> bytes:
         return json.dumps({"version": 1, **dataclasses.asdict(self)}, sort_keys=True).encode()
@@ -82,6 +84,7 @@ class RelayFacts:
             content.get("direct_urls", []),
             content.get("max_running_requests", {}),
             content.get("reporting_cached_tokens", []),
+            content.get("on_trial", []),
         )
 
 

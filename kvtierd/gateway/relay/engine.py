@@ -120,12 +120,13 @@ class Engine:
                 lane.tells_load = tells_load
             self._on_change()
 
-    def follow_plan(self, max_running_requests: int, *, has_pool: bool) -> None:
+    def follow_plan(self, max_running_requests: int, *, has_pool: bool, is_on_trial: bool) -> None:
         """Takes what its daemon says. The limit is that of one rank, and counts if the engine tells none."""
         self._planned_max_running_requests = max_running_requests
         rank_limit = self._shape.rank_max_running_requests or max_running_requests
         for lane in self.lanes:
             lane.has_pool = has_pool
+            lane.is_on_trial = is_on_trial
             lane.max_running_requests = rank_limit * self._shape.ranks // len(self.lanes)
 
     def follow_way(self, way: Way) -> None:
@@ -252,7 +253,9 @@ class Engine:
         for lane in self.lanes:
             lane.l1 = Cache(shape.rank_tokens * shape.ranks // lanes)
             lane.hit_unit_tokens = shape.hit_unit_tokens
-        self.follow_plan(self._planned_max_running_requests, has_pool=first.has_pool)
+        self.follow_plan(
+            self._planned_max_running_requests, has_pool=first.has_pool, is_on_trial=first.is_on_trial
+        )
         self._on_change()
 
     async def _get(self, target: str, limit_seconds: float) -> tuple[int, bytes]:

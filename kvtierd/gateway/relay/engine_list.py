@@ -65,7 +65,11 @@ class EngineList:
             engine.key = facts.engine_keys.get(url, engine.key)
             engine.planned_name = facts.served_names.get(url, engine.planned_name)
             engine.reports_cached_tokens = url in facts.reporting_cached_tokens
-            engine.follow_plan(facts.max_running_requests.get(url, 0), has_pool=url not in facts.without_pool)
+            engine.follow_plan(
+                facts.max_running_requests.get(url, 0),
+                has_pool=url not in facts.without_pool,
+                is_on_trial=url in facts.on_trial,
+            )
         self._count_change()
 
     def close_idle_links(self) -> None:

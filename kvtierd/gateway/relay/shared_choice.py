@@ -298,4 +298,5 @@ def _describe_lane(lane: Lane) -> LaneFacts:
         lane.only_decodes,
         lane.tells_load,
         lane.max_running_requests,
+        lane.is_on_trial,
     )

@@ -13,7 +13,12 @@ from kvtierd.base.deadline import Deadline, WaitLimit
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import StateError
 from kvtierd.rollout.verdict import readiness
-from kvtierd.rollout.verdict.change_state import ChangeState, NodeReading, has_unit_or_file_changes
+from kvtierd.rollout.verdict.change_state import (
+    ChangeState,
+    NodeReading,
+    changed_units,
+    has_unit_or_file_changes,
+)
 from kvtierd.rollout.verdict.checks import (
     ChangeJudgement,
     RolloutCheck,
@@ -45,6 +50,11 @@ class ChangeJudge:
     def __init__(self, sources: VerdictSources, recorder: SettingsRecorder) -> None:
         self._sources = sources
         self._recorder = recorder
+        self._watches: set[_ChangeWatch] = set()
+
+    def is_judging(self, unit: str) -> bool:
+        """Returns whether a change of the unit has been applied, and has no verdict yet."""
+        return any(unit in watch.changed_units for watch in self._watches)
 
     async def judge_change(
         self,
@@ -74,9 +84,13 @@ class ChangeJudge:
         if loss := readiness.check_lost_names(reply, retired_names):
             judgement = ChangeJudgement(RolloutVerdict.BAD, [loss], reply)
         else:
-            judgement = await watch.wait_for_verdict(
-                compares_traffic=compares_traffic, is_rollback=is_rollback
-            )
+            self._watches.add(watch)
+            try:
+                judgement = await watch.wait_for_verdict(
+                    compares_traffic=compares_traffic, is_rollback=is_rollback
+                )
+            finally:
+                self._watches.remove(watch)
         if is_rollback or judgement.verdict not in RECORDED_VERDICTS or not has_unit_or_file_changes(reply):
             return judgement
         return await self._record(judgement, change_number)
@@ -104,6 +118,10 @@ class _ChangeWatch:
         self._baseline: list[list[Scrape]] = []  # the scrapes of each window
         self._before = NodeReading(pb.StatusReply())
         self._change = pb.ReloadReply()
+
+    @property
+    def changed_units(self) -> set[str]:
+        return changed_units(self._change)
 
     async def measure_baseline(self) -> None:
         """Measures one window, or two if requests are few. Does nothing if no engine or gateway runs."""

@@ -108,7 +108,8 @@ class Revisions:
         (signed,) = namesakes
         if signed.revision.takes_back:
             signed.withdrawn_seconds[host.daemon_loop] = self._world.now_seconds
-        if not signed.is_bad and not self._has_had_fault:
+        turns_clients_away = "short" in values_in(signed.revision.content.text or "").values()
+        if not signed.is_bad and not turns_clients_away and not self._has_had_fault:
             self._world.violate("11", f"the good {signed} has failed without any fault")
 
     def file_replaced(self, host, old_text, text):

@@ -26,11 +26,14 @@ class Clients:
     def __init__(self, world):
         self.answers = collections.defaultdict(list)
         self.retired_models = set()
+        self.paused_until_seconds = 0.0
         self._world = world
         self._ticks = itertools.count()
 
     def send_requests(self):
         world = self._world
+        if world.now_seconds < self.paused_until_seconds:
+            return
         tick = next(self._ticks)
         for model, send in self._routes(tick):
             self.answers[model].append((world.now_seconds, send(model_path(model))))

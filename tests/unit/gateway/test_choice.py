@@ -141,3 +141,13 @@ def test_a_ticket_that_is_closed_twice_leaves_no_load():
     lab.ticket.close()
     (lane,) = lab.lanes
     assert (lane.backlog_tokens, lane.open_requests, lane.held_tokens) == (0, 0, 0)
+
+
+@pytest.mark.parametrize(("is_on_trial", "requests"), [(True, range(19, 22)), (False, range(1))])
+def test_a_lane_on_trial_gets_its_share_although_the_others_have_the_prompts(is_on_trial, requests):
+    lab = Lab(3)
+    sessions = [prompt(text(4000, "system"), text(4000, number)) for number in range(6)]
+    for number, blocks in enumerate(sessions):
+        lab.serve(blocks, at=number % 2)
+    lab.lanes[2].is_on_trial = is_on_trial
+    assert [lab.serve(blocks) for blocks in sessions * 10].count(2) in requests

@@ -55,6 +55,15 @@ async def offer(ledger, revision, ca):
     return signed
 
 
+@pytest.mark.parametrize("position", [0, 1])
+async def test_a_damaged_revision_in_the_file_stops_neither_the_daemon_nor_its_history(keys, node, position):
+    ledger = Ledger(node)
+    payload = [await offer(ledger, make_revision(number), keys.ca) for number in (1, 2)][position].payload
+    file = node.state_dir / "revisions.json"
+    file.write_text(file.read_text().replace(payload, payload[:40] + payload[40:].swapcase()))
+    assert Ledger(node).history().rows == ()
+
+
 async def test_no_node_can_forge_a_revision_or_bring_one_of_another_cluster(keys, node):
     from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
