@@ -73,7 +73,8 @@ def status(
     "maintenance"), engines_ready, engines_planned, pool_bytes, planned_pool_bytes, problems, problem_records, notes,
     stopped (on purpose), maintenance {by, since, reason, text}}];
     notes (where the engines of one model differ, and of evictions); pool_evicted_keys (from DRAM, since the master's
-    kvtierd started), pool_evicted_keys_age_seconds; emulated.
+    kvtierd started), pool_evicted_keys_age_seconds; emulated; teams [{team, model, requests, prompt_tokens, cached_tokens,
+    generated_tokens, mean_wait_seconds, mean_ttft_seconds, misses [{reason, requests}]}], of the last minute.
     """
     if cluster and node is not None:
         raise UsageError("--cluster means every node, but --node names one", hint="leave out one of the two")

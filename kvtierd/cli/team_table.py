@@ -22,7 +22,6 @@ def team_table(rows: Sequence[pb.TeamTraffic]) -> FittedTable:
         movable=("MISSES", "TTFT", "WAIT"),
     )
     for row in rows:
-        misses = sorted(row.misses.items(), key=lambda pair: (-pair[1], pair[0]))
         table.add_row(
             styled_text(row.team or "(no name)"),
             styled_text(row.model),
@@ -32,6 +31,6 @@ def team_table(rows: Sequence[pb.TeamTraffic]) -> FittedTable:
             f"{row.generated_tokens:,}",
             format_ttft(row.mean_wait_seconds),
             format_ttft(row.mean_ttft_seconds) if row.HasField("mean_ttft_seconds") else "-",
-            styled_text(", ".join(f"{count} {reason}" for reason, count in misses) or "none"),
+            styled_text(", ".join(f"{each.requests} {each.reason}" for each in row.misses) or "none"),
         )
     return table

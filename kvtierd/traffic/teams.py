@@ -68,7 +68,7 @@ def team_rows(gateways: Iterable[Traffic]) -> list[pb.TeamTraffic]:
 
 
 def _make_row(team: str, model: str, counts: Mapping[str, float]) -> pb.TeamTraffic:
-    misses = {reason: round(counts[name_miss_count(reason)]) for reason in MISS_REASONS}
+    misses = collections.Counter({reason: round(counts[name_miss_count(reason)]) for reason in MISS_REASONS})
     return pb.TeamTraffic(
         team=team,
         model=model,
@@ -78,7 +78,9 @@ def _make_row(team: str, model: str, counts: Mapping[str, float]) -> pb.TeamTraf
         generated_tokens=round(counts["generated_tokens"]),
         mean_wait_seconds=counts["wait_seconds"] / counts["requests"],
         mean_ttft_seconds=counts["ttft_seconds"] / counts["first_tokens"] if counts["first_tokens"] else None,
-        misses={reason: count for reason, count in misses.items() if count},
+        misses=[
+            pb.TeamTraffic.Misses(reason=reason, requests=count) for reason, count in (+misses).most_common()
+        ],
     )
 
 

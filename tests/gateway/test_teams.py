@@ -3,15 +3,19 @@
 import concurrent.futures
 import contextlib
 import json
+import re
 import signal
 import threading
 import time
 
 import pytest
 
+from kvtierd.gateway.relay.config import RelayFacts
 from tests.support import teams
+from tests.support.demo_node import kvtierctl
 from tests.support.door_hosts import DoorHosts, text, wait_for_chooser
 from tests.support.door_lab import describe_doors, write_identity
+from tests.support.gateway_lab import GatewayNode, replace_gateway
 from tests.support.relay_lab import DRIVER, Gateway, events, whole
 from tests.support.teams import ask
 from tests.support.waiting import wait_until
@@ -288,3 +292,41 @@ def test_turns_hold_across_gateways_and_a_chooser_that_hangs_loses_no_waiting_re
     engine.free_all()
     assert {each.result().status for each in sent} == {200}
     assert "ERROR" not in one.log() + other.log()
+
+
+def test_a_node_shows_its_teams_and_refuses_a_heading_among_their_keys(tmp_path):
+    key_file = teams.write_keys(tmp_path / "keys")
+    with GatewayNode({"gateway": {"api_key_file": key_file}}, count=1) as node:
+        body = {"model": "refengine", "prompt": text(1, 200), "max_tokens": 2, "stream": True}
+
+        def has_all_rows():
+            for team in ("red", "blue"):
+                assert ask(node.url, team, COMPLETIONS, body).status == 200
+            return len(json.loads(kvtierctl(node, "status", "--cluster", "--json"))["teams"]) == 2
+
+        answers = [ask(node.url, team, COMPLETIONS, body) for team in ("red", "red", "blue")]
+        lines = [teams.find_line(lambda: kvtierctl(node, "logs", "gateway"), each) for each in answers]
+        assert [(line["cached_tokens"] > 0, line.get("miss")) for line in lines] == [
+            (False, "new"),
+            (True, None),
+            (False, "new"),
+        ]
+        wait_until(has_all_rows, 60, "the table has both teams")
+        print(table := kvtierctl(node, "status", "--cluster"))
+        assert re.search(r"(?m)^blue +refengine +\d+ ", table)
+        (relay_file,) = node.directory.rglob("relay.json")
+        assert list(RelayFacts.decode(relay_file.read_bytes()).max_running_requests.values()) == [4]
+
+        key_file.write_text(f"customer-support-team\n{key_file.read_text()}")
+        refusal = node.kvtierctl("apply")
+        print(refusal.stdout, refusal.stderr)
+        assert (refusal.returncode, "line 1 looks like a heading" in refusal.stdout + refusal.stderr) == (
+            1,
+            True,
+        )
+        replace_gateway(node)
+        heading = {"Authorization": "Bearer customer-support-team"}
+        assert [ask(node.url, "red", COMPLETIONS, body, headers).status for headers in (None, heading)] == [
+            200,
+            401,
+        ]

@@ -842,13 +842,13 @@ class ProblemRecord(_message.Message):
 
 class TeamTraffic(_message.Message):
     __slots__ = ("team", "model", "requests", "prompt_tokens", "cached_tokens", "generated_tokens", "mean_wait_seconds", "mean_ttft_seconds", "misses")
-    class MissesEntry(_message.Message):
-        __slots__ = ("key", "value")
-        KEY_FIELD_NUMBER: _ClassVar[int]
-        VALUE_FIELD_NUMBER: _ClassVar[int]
-        key: str
-        value: int
-        def __init__(self, key: _Optional[str] = ..., value: _Optional[int] = ...) -> None: ...
+    class Misses(_message.Message):
+        __slots__ = ("reason", "requests")
+        REASON_FIELD_NUMBER: _ClassVar[int]
+        REQUESTS_FIELD_NUMBER: _ClassVar[int]
+        reason: str
+        requests: int
+        def __init__(self, reason: _Optional[str] = ..., requests: _Optional[int] = ...) -> None: ...
     TEAM_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     REQUESTS_FIELD_NUMBER: _ClassVar[int]
@@ -866,8 +866,8 @@ class TeamTraffic(_message.Message):
     generated_tokens: int
     mean_wait_seconds: float
     mean_ttft_seconds: float
-    misses: _containers.ScalarMap[str, int]
-    def __init__(self, team: _Optional[str] = ..., model: _Optional[str] = ..., requests: _Optional[int] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., generated_tokens: _Optional[int] = ..., mean_wait_seconds: _Optional[float] = ..., mean_ttft_seconds: _Optional[float] = ..., misses: _Optional[_Mapping[str, int]] = ...) -> None: ...
+    misses: _containers.RepeatedCompositeFieldContainer[TeamTraffic.Misses]
+    def __init__(self, team: _Optional[str] = ..., model: _Optional[str] = ..., requests: _Optional[int] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., generated_tokens: _Optional[int] = ..., mean_wait_seconds: _Optional[float] = ..., mean_ttft_seconds: _Optional[float] = ..., misses: _Optional[_Iterable[_Union[TeamTraffic.Misses, _Mapping]]] = ...) -> None: ...
 
 class ModelTraffic(_message.Message):
     __slots__ = ("model", "gateway", "ready_engines", "engines", "source", "requests", "failures", "ttft_p50_seconds", "ttft_p95_seconds", "outage")

@@ -65,6 +65,8 @@ async def check_key_files(context: CheckContext) -> Outcome:
             outcomes.append(fail(f"{path} is empty"))
         elif path == gateway.api_key_file and (problem := _api_key_problem(context, path)):
             hint = f"use a regular file of mode 0600, each line with a key of at least {MIN_SECRET_CHARS} characters"
+            if problem.startswith("line "):
+                hint = "correct that line; docs/teams.md shows the forms"
             outcomes.append(fail(f"the gateway rejects {path}, since {problem}", hint))
         elif gateway.user and not (result := await context.run("test", "-r", path, user=gateway.user)).ok:
             hint = f"chown {gateway.user} {path}, and let that user enter its directory"

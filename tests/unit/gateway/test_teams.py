@@ -217,7 +217,12 @@ def test_the_table_sums_the_last_minute_of_all_gateways_also_across_a_restart():
     for at_seconds, old, new in ((0, 0, 50), (61, 50, 53), (62, 53, 1)):
         gateway.add_increase(at_seconds, observe(old), observe(new))
     (row,) = team_rows([Traffic(teams=gateway.list_rows(62))] * 2)
-    assert (row.requests, row.prompt_tokens, row.mean_wait_seconds, dict(row.misses)) == (
+    assert (
+        row.requests,
+        row.prompt_tokens,
+        row.mean_wait_seconds,
+        {each.reason: each.requests for each in row.misses},
+    ) == (
         8,
         800,
         0.25,
