@@ -235,7 +235,9 @@ def _pool_fields(pool: PoolSnapshot) -> dict[str, Any]:
 
 
 def _gateway_fields(gateway: GatewaySnapshot) -> dict[str, Any]:
-    return dataclasses.asdict(gateway) | {"problem": _sanitize_text(gateway.problem)}
+    fields = dataclasses.asdict(dataclasses.replace(gateway, team_counts={}))
+    del fields["team_counts"]  # the page does not show them
+    return fields | {"problem": _sanitize_text(gateway.problem)}
 
 
 def _engine_fields(engine: EngineSnapshot) -> dict[str, Any]:

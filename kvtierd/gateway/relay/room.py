@@ -71,6 +71,7 @@ class Room:
         self._prefill_tokens = 0.0  # the work of the unstarted ones
         self._used_tokens = 0.0
         self._queued = 0  # by the engine's own count
+        self._has_departures = False  # since the last reading
         self._ranks = 1
         self._prefill_rate = 0.0  # in tokens a second
         self._rated_seconds = 0.0
@@ -83,7 +84,7 @@ class Room:
         if self._queued or not has_seat or not self._has_prefill_time():
             return False
         free_tokens = lane.l1.capacity_tokens - self._used_tokens
-        if blocks.tokens * token_ratio + lane.hit_unit_tokens <= free_tokens:
+        if _round_up(blocks.tokens * token_ratio, lane) <= free_tokens:
             return True
         return self.estimate_kv(lane, blocks, token_ratio) <= free_tokens
 
@@ -94,7 +95,7 @@ class Room:
     def estimate_kv(self, lane: Lane, blocks: Blocks, token_ratio: float) -> float:
         latest = itertools.islice(reversed(self._occupants), COMPARED_PROMPTS)
         shared_tokens = max([_count_shared_tokens(blocks, each.blocks) for each in latest], default=0)
-        return (blocks.tokens - shared_tokens) * token_ratio + lane.hit_unit_tokens
+        return _round_up((blocks.tokens - shared_tokens) * token_ratio, lane)
 
     def enter(self, occupant: Occupant) -> None:
         self._occupants[occupant] = None
@@ -115,6 +116,7 @@ class Room:
         self.start(occupant)
         del self._occupants[occupant]
         self._used_tokens -= occupant.kv_tokens
+        self._has_departures = True
         if not self._occupants:
             self._used_tokens = self._queued = 0
 
@@ -126,6 +128,11 @@ class Room:
         if not self._occupants:
             return  # an idle engine may keep its last gauges
         self._used_tokens = load.used_share * lane.l1.capacity_tokens
+        earlier = sum(each.sent_seconds <= asked_seconds for each in self._occupants)
+        if self._has_departures and load.running > earlier:
+            # The gauges still count a request that has ended, and its place would stay empty until the next reading.
+            self._used_tokens *= earlier / load.running
+        self._has_departures = False
         for position, occupant in enumerate(self._occupants):
             if occupant not in self._unstarted:
                 continue
@@ -134,6 +141,11 @@ class Room:
             elif not occupant.is_streamed:
                 self.start(occupant)
         self._queued = load.waiting
+
+
+def _round_up(tokens: float, lane: Lane) -> int:
+    """An engine gives out whole blocks."""
+    return math.ceil(tokens / lane.hit_unit_tokens) * lane.hit_unit_tokens
 
 
 def _count_shared_tokens(one: Blocks, other: Blocks) -> int:
