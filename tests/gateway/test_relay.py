@@ -10,7 +10,7 @@ from kvtierd.gateway.relay.routes import FORM_ROUTES, INFERENCE_ROUTES
 from tests.support.relay_lab import DRIVER, END, WHOLE, Gateway
 from tests.support.waiting import wait_until
 
-SEARCH, CHAT, ENGINES = "search-key-" * 2, "chat-key-" * 3, "engines-key-" * 2
+SEARCH, CHAT, ENGINES = "search-key-" * 2, "9f3c7a1e5b2d48c6a0e7d1b4", "engines-key-" * 2
 CARDS = '{"data":[{"id":"m","owned_by":"vllm","max_model_len":7},{"id":"legal","parent":"m"}]}'
 
 
@@ -52,20 +52,29 @@ def line_of(gateway, request_id):
     return line
 
 
+@pytest.fixture(scope="module")
+def one_team(tmp_path_factory):
+    with contextlib.ExitStack() as stack:
+        gateway = Gateway(tmp_path_factory.mktemp("relay"), stack)
+        gateway.start(api_key_file=write_keys(gateway, f"search: {SEARCH}\n"))
+        yield gateway
+
+
 @pytest.mark.parametrize("route", sorted(INFERENCE_ROUTES))
-def test_request_and_answer_pass_byte_for_byte(keyed, route):
+def test_with_one_team_request_and_answer_pass_byte_for_byte(one_team, route):
     body = (
         b'{"model":"m",  "prompt": [1, 2], "top_k": 0, "new_field": 1.10, "x": "\\ud800", "answer_with": 200}'
     )
     if route in FORM_ROUTES:
         body = b'--b\r\nContent-Disposition: form-data; name="model"\r\n\r\nm\r\n--b--\r\n'
-    take_requests(keyed)
-    own = {"X_Own": "kept", "Content_Type": "multipart/form-data; boundary=b"}
+    one_team.engine.requests.clear()
+    own = {"User_Agent": "kept", "Content_Type": "multipart/form-data; boundary=b"}
 
-    status, _, answer = keyed.request("POST", f"{route}?a=%2F", body, X_Api_Key=SEARCH, **own)
+    status, _, answer = one_team.request("POST", f"{route}?a=%2F", body, X_Api_Key=SEARCH, **own)
 
-    ((path, headers, got),) = take_requests(keyed)
-    assert (path, got, headers["X-Own"], headers["X-Api-Key"]) == (f"{route}?a=%2F", body, "kept", None)
+    ((path, headers, got),) = one_team.engine.requests
+    assert (path, got) == (f"{route}?a=%2F", body)
+    assert (headers["User-Agent"], headers["X-Api-Key"]) == ("kept", None)
     assert status == 200
     assert answer.endswith(END) if route in FORM_ROUTES else answer == WHOLE
 
@@ -140,10 +149,12 @@ def test_each_request_has_one_line_and_polls_have_none(keyed):
     _, headers, _ = post(keyed, headers={"X_Request_Id": "mine-1"}, model="legal", prompt="a secret prompt")
     line = line_of(keyed, "mine-1")
     assert (line.pop("seconds") >= 0, line.pop("time")[-1], headers["X-Request-Id"]) == (True, "Z", "mine-1")
+    assert 0 <= line.pop("wait_seconds") <= line.pop("ttft_seconds")
     assert line == {
         "id": "mine-1", "team": "search", "model": "legal", "path": "/v1/completions", "status": 200, "engine": "first",
+        "prompt_tokens": None, "cached_tokens": None, "generated_tokens": None,
     }  # fmt: skip
-    assert keyed.engine.requests[-1][1]["X-Request-Id"] == "mine-1"
+    assert keyed.engine.requests[-1][1]["X-Request-Id"].endswith("-mine-1")  # after the team's tag
     assert [line for line in keyed.request_lines() if line["path"] == "other" and line["status"] == 200] == []
 
 
@@ -262,10 +273,10 @@ def test_a_billing_line_moves_no_session_and_reaches_no_engine(gateway):
     assert {len(body["system"]) for engine in engines for body in engine.bodies} == {1}
 
 
-def test_long_headers_pass(keyed):
+def test_a_request_with_a_long_cookie_passes_without_it(keyed):
     take_requests(keyed)
     assert post(keyed, headers={"Cookie": "c" * 30_000}, model="m")[0] == 200
-    assert [len(headers["Cookie"]) for _, headers, _ in take_requests(keyed)] == [30_000]
+    assert [headers["Cookie"] for _, headers, _ in take_requests(keyed)] == [None]
 
 
 def test_a_client_of_http_1_0_gets_a_stream_without_chunks(gateway):
