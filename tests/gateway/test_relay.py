@@ -56,7 +56,7 @@ def line_of(gateway, request_id):
 def one_team(tmp_path_factory):
     with contextlib.ExitStack() as stack:
         gateway = Gateway(tmp_path_factory.mktemp("relay"), stack)
-        gateway.start(api_key_file=write_keys(gateway, f"search: {SEARCH}\n"))
+        gateway.start(api_key_file=write_keys(gateway, f"{SEARCH}\n"))  # a name would bring a salt
         yield gateway
 
 
