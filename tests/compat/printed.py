@@ -214,6 +214,12 @@ def _look_at_hosts(directory: Path, note: Note) -> None:
     direct.write_text(two_hosts.replace("[meta]", '[meta]\nendpoint = "direct"\ntls = true'))
     for verb in ("revisions allow", "revisions deny"):
         note(verb, "--settings", direct)
+    with (
+        mock.patch("kvtierd.cli.revisions.nodes.ClusterNodes") as nodes,
+        mock.patch("kvtierd.cli.revisions.own_copy.OwnCopy.fetch", return_value=(directory / "kept", True)),
+    ):
+        nodes.return_value.__enter__.return_value.find_head.return_value.number = 2
+        note("revisions fetch", "--settings", direct)
     inventory = FIXTURES / "inventory" / "a2-8cards.json"
     note("plan", "--settings", direct, "--node", "host-a", "--inventory", inventory)
     taken = mock.AsyncMock(return_value=read_inventory(inventory))
