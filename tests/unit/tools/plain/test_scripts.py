@@ -464,7 +464,13 @@ def test_the_guide_s_single_host_differs_only_as_listed(lab, version):
     assert "Memory" not in listed
     if version:  # the guide's own
         options = {name.partition(".")[0] for name in listed["engine-qwen3.sh"] if name.startswith("--")}
-        assert options == {"--additional-config", "--host", "--middleware"}
+        assert options == {
+            "--additional-config",
+            "--allowed-media-domains",
+            "--enable-prompt-tokens-details",
+            "--host",
+            "--middleware",
+        }
 
 
 @pytest.mark.parametrize(("prefix", "is_named"), [("/usr/lib/kvtierd", True), ("/opt/memcache", False)])
