@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 import time
 import weakref
@@ -35,35 +36,50 @@ class LoadWatch:
         self._report = report
         self._asking: dict[Engine, asyncio.Task[None]] = {}
         self._asked_seconds: weakref.WeakKeyDictionary[Engine, float] = weakref.WeakKeyDictionary()
+        self._has_news = asyncio.Event()
+
+    def wake(self) -> None:
+        """Tells it that a request has begun to wait, or that the engines have changed."""
+        self._has_news.set()
 
     async def run(self) -> None:
         """Runs until cancelled."""
         while True:
-            now_seconds = time.monotonic()
-            for engine in self._engines.listed:
-                age_seconds = now_seconds - self._asked_seconds.get(engine, -math.inf)
-                if engine.is_healthy and engine not in self._asking and self._is_due(engine, age_seconds):
-                    self._asked_seconds[engine] = now_seconds
-                    self._asking[engine] = asyncio.create_task(self._ask(engine))
+            self._has_news.clear()
+            self._ask_due_engines()
             await asyncio.sleep(WANTED_SECONDS)
+            if not any(map(self._is_wanted, self._engines.listed)):
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(BUSY_SECONDS - WANTED_SECONDS):
+                        await self._has_news.wait()
+
+    def _ask_due_engines(self) -> None:
+        now_seconds = time.monotonic()
+        for engine in self._engines.listed:
+            age_seconds = now_seconds - self._asked_seconds.get(engine, -math.inf)
+            if engine.is_healthy and engine not in self._asking and self._is_due(engine, age_seconds):
+                self._asked_seconds[engine] = now_seconds
+                self._asking[engine] = asyncio.create_task(self._ask(engine))
 
     def _is_due(self, engine: Engine, age_seconds: float) -> bool:
         if not engine.lanes[0].tells_load:
             return age_seconds >= SILENT_SECONDS
         if self._is_wanted(engine):
             return True
-        return age_seconds >= BUSY_SECONDS and any(lane.open_requests for lane in engine.lanes)
+        is_busy = any(lane.open_requests for lane in engine.lanes)
+        return is_busy and age_seconds >= BUSY_SECONDS - WANTED_SECONDS
 
     async def _ask(self, engine: Engine) -> None:
         try:
             loads, asked_seconds = await engine.ask_for_loads()
         except (OSError, RefusalError):
-            loads, asked_seconds = [], 0.0
+            # Without its gauges, an engine counts as having room, so that no request waits for a guess.
+            engine.set_tells_load(tells_load=False)
+            return
         finally:
             del self._asking[engine]
         if loads and len(engine.lanes) == 1:
             loads = [join_loads(loads)]
-        # Without its gauges, an engine counts as having room, so that no request waits for a guess.
         engine.set_tells_load(tells_load=len(loads) == len(engine.lanes))
         for lane, load in zip(engine.lanes, loads, strict=False):
             self._report(lane, load, time.monotonic() - asked_seconds)

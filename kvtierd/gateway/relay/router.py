@@ -74,6 +74,7 @@ class Router:
         self._owners: dict[Lane, tuple[Engine, int | None]] = {}  # with the rank
         self._held: collections.Counter[tuple[str, str]] = collections.Counter()  # likewise
         self._sleepers: dict[asyncio.Future[None], None] = {}  # in their order
+        self._loads = LoadWatch(engines, self._is_waited_for, self._take_load)
         engines.on_change = shared.on_change = self._wake_all
 
     def count_held(self) -> int:
@@ -82,7 +83,7 @@ class Router:
 
     async def watch_loads(self) -> None:
         """Runs until cancelled."""
-        await LoadWatch(self._engines, self._is_waited_for, self._take_load).run()
+        await self._loads.run()
 
     def require_engines(self, wanted: Wanted, role: str) -> list[Engine]:
         """Returns the healthy ones for that name. Raises ``RefusalError`` if there is none."""
@@ -154,6 +155,7 @@ class Router:
         wake_with(lambda: _ring(alarm))
         self._sleepers[alarm] = None
         self._held[wanted.served_name, role] += 1
+        self._loads.wake()
         try:
             await alarm
         finally:
@@ -170,6 +172,7 @@ class Router:
                     await self._sleep(wanted, role, lambda _: None)
 
     def _wake_all(self) -> None:
+        self._loads.wake()
         for alarm in self._sleepers:
             _ring(alarm)
 
