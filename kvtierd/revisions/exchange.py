@@ -77,11 +77,14 @@ class RevisionExchange:
     def absent(self) -> dict[str, ClusterError]:
         """Returns the peers that have not reported for long although they were asked, each with the cause."""
         oldest_seconds = boottime_seconds() - ABSENT_SECONDS
-        return {
-            name: peer.trouble
-            for name in self.names
-            if (peer := self._peers.get(name)) and peer.trouble and peer.heard_seconds < oldest_seconds
-        }
+        causes = {}
+        for name in self.names:
+            peer = self._peers.get(name)
+            if peer is None or peer.trouble is None:
+                continue
+            if peer.heard_seconds < oldest_seconds:
+                causes[name] = peer.trouble
+        return causes
 
     def settled_peers(self) -> list[str]:
         """Returns the peers that have seen the rollout of the newest revision end."""

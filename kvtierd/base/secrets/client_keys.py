@@ -135,12 +135,16 @@ def _add_key(keys: dict[str, ClientKey], found: ClientKey) -> None:
 
 def find_sleeping_lines(text: str, old_lines: OldLines) -> list[int]:
     """Returns the numbers of the lines that look like a key, but are none because they were none before."""
-    return [
-        number
-        for number, line in enumerate(_list_lines(text), start=1)
-        if line and not line.startswith("#") and digest_key(line) in old_lines.lines
-        if is_secret(line.split()[-1]) and digest_key(line.split()[-1]) != old_lines.key
-    ]
+    numbers = []
+    for number, line in enumerate(_list_lines(text), start=1):
+        if not line or line.startswith("#"):
+            continue
+        last_word = line.split()[-1]
+        is_unchanged = digest_key(line) in old_lines.lines
+        was_the_key = digest_key(last_word) == old_lines.key
+        if is_unchanged and is_secret(last_word) and not was_the_key:
+            numbers.append(number)
+    return numbers
 
 
 def _list_lines(text: str) -> list[str]:
