@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import contextlib
+import itertools
 import json
 import re
 import signal
@@ -179,11 +180,19 @@ class Seats:
 
     def __init__(self, engine, stack):
         self._engine = engine
-        self._freed = threading.Semaphore(0)
+        self._ended = 0
+        self._numbers = itertools.count()
+        self._change = threading.Condition()
         engine.pages["/metrics"] = GAUGES
-        engine.release.wait = lambda _: self._freed.acquire()
+        engine.release.wait = lambda _: self._wait_for_end()
         self._pool = stack.enter_context(concurrent.futures.ThreadPoolExecutor(64))
-        stack.callback(self._freed.release, 1000)
+        stack.callback(self.free_all)
+
+    def _wait_for_end(self):
+        """The oldest request ends first. A semaphore would let a newcomer take its turn."""
+        with self._change:
+            number = next(self._numbers)
+            self._change.wait_for(lambda: number < self._ended)
 
     @property
     def senders(self):
@@ -195,18 +204,20 @@ class Seats:
         time.sleep(0.5)  # until they have all come
         return sent
 
-    def end_one(self):
-        self._freed.release()
+    def end(self, count=1):
+        with self._change:
+            self._ended += count
+            self._change.notify_all()
 
     def free_one(self):
         """Returns whose request gets the place."""
         count = len(self.senders)
-        self._freed.release()
+        self.end()
         wait_until(lambda: len(self.senders) > count, 20, "another request")
         return self.senders[count]
 
     def free_all(self):
-        self._freed.release(1000)
+        self.end(1000)
 
 
 def start_with_seats(gateway, stack, seats, **settings):
@@ -223,8 +234,7 @@ def test_a_free_place_goes_to_the_team_that_has_least_and_a_wait_fails_nothing(g
     assert engine.senders == ["red"] * 4
     others = engine.send(gateway, "night", 3) + engine.send(gateway, "blue", 2)
     assert engine.senders[4:] == ["night", "blue"], "one of each waits in the engine"
-    engine.end_one()
-    engine.end_one()
+    engine.end(2)
     time.sleep(1.5)
     assert "blue" in [engine.free_one() for _ in range(4)], "before the 16 that came earlier"
     engine.free_all()
@@ -285,7 +295,7 @@ def test_turns_hold_across_gateways_and_a_chooser_that_hangs_loses_no_waiting_re
     sent = engine.send(one, "red", 8) + engine.send(other, "red", 8) + engine.send(other, "blue", 2)
     assert engine.senders == ["red"] * 4 + ["blue"]
     wait_for_chooser(gateways, chooser.address.host)  # so the wait has not counted as its silence
-    engine.end_one()
+    engine.end()
     assert engine.free_one() == "blue"
 
     chooser.send_signal(signal.SIGSTOP)
