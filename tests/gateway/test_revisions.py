@@ -228,7 +228,7 @@ def test_an_old_copy_undoes_no_revision_of_a_colleague(lab):
     lab.kvtierctl("apply", "--cluster", *QUICKLY)
 
     other.write_text(other.read_text().replace('"old"', '"new"  # mine'))
-    refusal = lab.kvtierctl("-s", other.name, "apply", "--cluster", *QUICKLY, exit_code=1)
+    refusal = lab.kvtierctl("-s", other.name, "apply", "--cluster", *QUICKLY, "--json", exit_code=1)
     assert ("revision.outdated-copy" in refusal, "gateway.queue_size" in refusal) == (True, True)
     lab.kvtierctl("-s", other.name, "revisions", "fetch")
     lab.kvtierctl("-s", other.name, "apply", "--cluster", *QUICKLY)
