@@ -218,13 +218,14 @@ def test_a_master_frozen_for_longer_than_its_lease_wakes_up_and_knows_that_it_is
 def test_a_master_frozen_for_less_than_its_lease_stays_the_master(tmp_path):
     with started(tmp_path, "abc", **LEASE) as cluster:
         master = cluster.master()
-        epoch = master.last()["epoch"]
+        lines_before = len(master.lines())
         master.signal(signal.SIGSTOP)
         time.sleep(0.3)
         master.signal(signal.SIGCONT)
         time.sleep(LEASE_SECONDS + 1.0)
         assert cluster.master() is master
-        assert master.last()["epoch"] == epoch
+        # Not its epoch: after a contested election, a master raises that without a gap.
+        assert {line["role"] for line in master.lines()[lines_before:]} == {"master"}
 
 
 def test_a_switchover_between_processes(tmp_path):
