@@ -89,6 +89,7 @@ class LocalGateway:
         placeholders: They stand in for models without an engine at a plugin's gateway.
         traffic: The gateway's clients, for the answers to the nodes. The traffic monitor sets it.
         routed: The ids of the workers that the gateway has last named; ``None`` until it has answered.
+        once_routed: Those that it has named since they came into its list.
         further_ranks: How many of the gateway's own workers were then the second or a later rank of an engine.
     """
 
@@ -117,6 +118,7 @@ class LocalGateway:
         self.placeholders = Placeholders()
         self.traffic: pb.Traffic | None = None
         self.routed: Collection[str] | None = None
+        self.once_routed: set[str] = set()
         self.further_ranks = 0
         self._old_key_lines = find_old_lines(node.state_dir)
 
@@ -444,6 +446,7 @@ class LocalGateway:
         It then rewrites the list if the placeholders are out of date, and removes workers that kvtierd did not list.
         """
         if self.pid is None:
+            self.once_routed = set()
             self._last_answer = Confirmation(running=False)
             return
         try:
@@ -452,6 +455,8 @@ class LocalGateway:
             in_flight = {name: routable[name] for name in self.placeholders.record_routable(set(routable))}
             self.further_ranks = sum(state.routable for state in states.values()) - len(routable)
             self.routed = in_flight.keys()
+            still_listed = {name for name in self.once_routed if self._left_seconds.get(name) == math.inf}
+            self.once_routed = still_listed | in_flight.keys()
             self._counted_silent = self.silent_nodes()
             # A worker's id begins with its node's name.
             serving = {name for name in in_flight if name.partition("/")[0] not in self._counted_silent}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterator, Mapping
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.foreign import describe_exception
@@ -526,7 +526,8 @@ class GatewayMembership:
             if name != local.name:
                 answers = {local.name: local.confirmation_for(report)}
                 workers += [
-                    worker_message(name, entry, answers, is_silent=name in silent) for entry in report.engines
+                    worker_message(name, entry, answers, local.once_routed, is_silent=name in silent)
+                    for entry in report.engines
                 ]
         settings = self._node.settings.gateway
         return pb.Gateway(
@@ -657,10 +658,15 @@ class GatewayMembership:
 
 
 def worker_message(
-    node: str, entry: EngineEntry, answers: Mapping[str, Confirmation], *, is_silent: bool = False
+    node: str,
+    entry: EngineEntry,
+    answers: Mapping[str, Confirmation],
+    once_routed: Container[str] = (),
+    *,
+    is_silent: bool = False,
 ) -> pb.GatewayWorker:
     """Describes one engine as the gateways see it. ``answers`` holds the gateways' confirmations by node."""
-    state, reason = worker_state(entry, answers, node if is_silent else "")
+    state, reason = worker_state(entry, answers, node if is_silent else "", once_routed)
     message = pb.GatewayWorker(
         node=node, unit=entry.unit, state=state, reason=reason, model=entry.served_name, role=entry.role
     )

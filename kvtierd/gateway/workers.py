@@ -362,11 +362,15 @@ def _why_not_list_peer_worker(
 
 
 def worker_state(
-    entry: EngineEntry, answers: Mapping[str, Confirmation], silent_node: str = ""
+    entry: EngineEntry,
+    answers: Mapping[str, Confirmation],
+    silent_node: str = "",
+    once_routed: Container[str] = (),
 ) -> tuple[str, str]:
     """Returns an engine's state ("in", "joining", "leaving", "out" or "unknown") and the reason, for operators.
 
     ``answers`` are those of the gateways, by node. ``silent_node`` names the engine's node if that has fallen silent.
+    ``once_routed`` has the ids of the workers that had joined.
     """
     if entry.worker is None:
         return "out", entry.reason
@@ -387,6 +391,11 @@ def worker_state(
             missing.append(("out", f"no gateway runs on {node}"))
         elif worker_id in answer.excluded:
             missing.append(("out", answer.excluded[worker_id]))
+        elif worker_id not in answer.routed and worker_id in once_routed:
+            # A gateway can miss a lost host's engine before that host counts as silent.
+            missing.append(
+                ("out", f"the gateway on {node} no longer gets 200 from {entry.worker.url}/health")
+            )
         elif worker_id not in answer.routed:
             missing.append(
                 ("joining", f"listed, but the gateway on {node} has no 200 from {entry.worker.url}/health")

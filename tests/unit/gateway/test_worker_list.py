@@ -211,6 +211,14 @@ def test_an_engine_of_a_silent_node_is_neither_in_nor_joining(routed, state):
     assert worker_state(listed("a"), {"g": Confirmation(routed)}, silent_node="n2")[0] == state
 
 
+def test_an_engine_that_the_gateway_has_lost_is_not_joining():
+    entry = listed("a")
+    states = [
+        worker_state(entry, {"g": Confirmation()}, once_routed=ids)[0] for ids in ((), {entry.worker.id})
+    ]
+    assert states == ["joining", "out"]
+
+
 @pytest.mark.parametrize(
     ("running_url", "listed_url"),
     [("http://127.0.0.1:1", "http://a:1"), ("http://127.0.0.1:2", "http://127.0.0.1:2")],
