@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from kvtierd.base.wording import merge_engine_notes
 from kvtierd.cli.common import JsonOption, print_json, print_raw, print_text
 from kvtierd.cli.plan import InventoryOption
 from kvtierd.errors import KvtierError
+from kvtierd.settings.replica_names import table_name_of
 
 if TYPE_CHECKING:
     from kvtierd.tools.importing.differences import Difference
@@ -55,6 +57,12 @@ def import_engines(
             help="An engine with another store, such as Mooncake's, keeps it and gets no pool.",
         ),
     ] = False,
+    engines_only: Annotated[
+        bool,
+        typer.Option(
+            "--engines-only", help="Leave out the pool and the MetaService, as for a cluster's file."
+        ),
+    ] = False,
     inventory: InventoryOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -77,6 +85,7 @@ def import_engines(
         (output or DEFAULT_OUTPUT).absolute(),
         inventory,
         keep_store=keep_store,
+        engines_only=engines_only,
     )
     text = format_settings_toml(result.tables)
     written = _write_settings_and_secrets(output.absolute(), text, result) if output else []
@@ -90,9 +99,8 @@ def import_engines(
         if not output:
             print_raw(text)
         # As comments, so that the whole output is a settings file.
-        print_text(
-            *(f"# {' '.join(redact(line).splitlines())}".rstrip() for line in _report_lines(result, written))
-        )
+        lines = _report_lines(result, written, engines_only=engines_only)
+        print_text(*(f"# {' '.join(redact(line).splitlines())}".rstrip() for line in lines))
     if refusals:
         raise typer.Exit(1)
 
@@ -104,6 +112,7 @@ def _find_and_convert_engines(
     inventory: Path | None,
     *,
     keep_store: bool,
+    engines_only: bool,
 ) -> ImportResult:
     """Converts the engines that the files start, or without files the running engines, to settings in memory.
 
@@ -116,6 +125,7 @@ def _find_and_convert_engines(
     from kvtierd.plugins import load_plugins
     from kvtierd.tools.importing.host_addresses import find_recorded_addresses, read_own_addresses
     from kvtierd.tools.importing.importer import import_engines as convert
+    from kvtierd.tools.importing.importer import keep_only_engines
     from kvtierd.tools.importing.rights import check_safe_to_probe
     from kvtierd.tools.importing.script_arguments import arguments_error, split_arguments
     from kvtierd.tools.importing.scripts import find_engines_in_files
@@ -153,6 +163,8 @@ def _find_and_convert_engines(
         meta_conf=meta_conf,
         keep_store=keep_store,
     )
+    if engines_only:
+        result = keep_only_engines(result)
     result.remarks += remarks
     return result
 
@@ -205,11 +217,11 @@ def _write_settings_and_secrets(output: Path, text: str, result: ImportResult) -
     from kvtierd.tools.importing.rights import has_private_source as is_private
 
     files: dict[Path, tuple[str, int, tuple[int, int] | None]] = {}  # path -> content, mode, owner
-    for engine in result.engines:
+    for engine in result.engine_tables:
         owner = _choose_secrets_owner(engine) if engine.secret_files else None
         for name, secret in engine.secret_files.items():
             files[Path(name)] = (f"{secret}\n", 0o600, owner)
-    if secrets := [{"name": e.table["name"], **e.secrets} for e in result.engines if e.secrets]:
+    if secrets := [{"name": e.table["name"], **e.secrets} for e in result.engine_tables if e.secrets]:
         directory = (
             output.parent if output.parent.name == DROP_IN_DIRECTORY else output.parent / DROP_IN_DIRECTORY
         )
@@ -281,31 +293,48 @@ def _result_as_json(result: ImportResult, text: str, written: list[str]) -> dict
     return {"settings": text, "written": written, "remarks": result.remarks, "engines": engines}
 
 
-def _report_lines(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
+def _engine_lines(result: ImportResult) -> Iterator[str]:
+    """Yields each engine's differences and remarks. A replica leaves out those that the first of its table has."""
+    first_by_table: dict[str, EngineTable] = {}
     for engine, (name, differences) in zip(result.engines, result.differences.items(), strict=True):
-        yield f"Engine {name} is {engine.found.where}. What kvtierd adds (+), drops (-) or changes (~):"
-        for reason in dict.fromkeys(difference.reason for difference in differences):
-            yield from (
-                f"  {line}" for line in _format_differences([d for d in differences if d.reason == reason])
-            )
-            yield f"      why: {reason}"
-        yield from (f"  note: {remark}" for remark in engine.remarks)
+        first = first_by_table.setdefault(table_name_of(name), engine)
+        if first is engine:
+            yield f"Engine {name} is {engine.found.where}. What kvtierd adds (+), drops (-) or changes (~):"
+            yield from _difference_lines(differences, engine.remarks)
+        else:
+            first_name = first.table["name"]
+            own_differences = [each for each in differences if each not in result.differences[first_name]]
+            own_remarks = [remark for remark in engine.remarks if remark not in first.remarks]
+            yield f"Engine {name} is {engine.found.where}. It is a replica of {first_name}; only this is different:"
+            yield from _difference_lines(own_differences, own_remarks)
         yield ""
+
+
+def _difference_lines(differences: Sequence[Difference], remarks: Sequence[str]) -> Iterator[str]:
+    for reason in dict.fromkeys(difference.reason for difference in differences):
+        of_reason = [difference for difference in differences if difference.reason == reason]
+        yield from (f"  {line}" for line in _format_differences(of_reason))
+        yield f"      why: {reason}"
+    yield from (f"  note: {remark}" for remark in remarks)
+
+
+def _report_lines(result: ImportResult, written: Sequence[str], *, engines_only: bool) -> Iterator[str]:
+    yield from _engine_lines(result)
     yield from (f"note: {remark}" for remark in result.remarks)
     if os.geteuid() != 0 and not all(engine.found.user for engine in result.engines):
         yield "note: the service runs a unit without a user as root; to avoid that, set user in [[engine]] and [meta]"
     if not result.has_npus:
         yield "note: this host has no NPU, so the settings are not checked; run kvtierctl plan where they will run"
-    for note in result.plan.notes if result.has_npus else ():
-        yield f"note: {note.message}"
+    notes = result.plan.notes if result.has_npus else ()
+    yield from (f"note: {note}" for note in merge_engine_notes(note.message for note in notes))
     for refusal in result.plan.refusals if result.has_npus else ():
         yield from (f"REFUSED: {refusal.message}", f"      do: {refusal.hint or 'correct the settings'}")
     if written:
         yield f"Written: {', '.join(written)}"
-    yield from _next_step_lines(result, written)
+    yield from _next_step_lines(result, written, engines_only=engines_only)
 
 
-def _next_step_lines(result: ImportResult, written: Sequence[str]) -> Iterator[str]:
+def _next_step_lines(result: ImportResult, written: Sequence[str], *, engines_only: bool) -> Iterator[str]:
     from kvtierd.tools.importing.importer import is_pool_user
 
     if result.has_npus and result.plan.refusals:
@@ -314,8 +343,15 @@ def _next_step_lines(result: ImportResult, written: Sequence[str]) -> Iterator[s
             yield f"  Edit {written[0]}, or remove the written files and import again."
             yield "  kvtierctl plan checks the settings; it also lists the ports and cards that the old engine holds."
         return
+    secrets = any(engine.secret_files or engine.secrets for engine in result.engines)
+    if engines_only:
+        if secrets and not written:
+            yield f"note: the secrets are left out. On each host, import with --output {DEFAULT_OUTPUT},"
+            yield "  and remove that file: those with the secrets stay beside it."
+        yield "Next: add these tables to the cluster's file, with nodes unless every host runs them."
+        yield "  kvtierctl apply --cluster --dry-run checks them on the hosts; stop the old engines before you apply."
+        return
     if not written:
-        secrets = any(engine.secret_files or engine.secrets for engine in result.engines)
         yield f"Next: add --output {DEFAULT_OUTPUT}{', which also writes the secrets to files' if secrets else ''}."
         return
     yield "Next: keep what starts the old engine until verify has passed; docs/recipes.md#go-back is the way back."

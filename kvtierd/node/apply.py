@@ -26,6 +26,7 @@ from kvtierd.node.applying.hugepages import PlanHugepages
 from kvtierd.node.applying.refusals import (
     is_gateway_stale,
     raise_if_only_invalid_keys,
+    refuse_accidental_rename,
     refuse_breakage,
     refuse_gateway_without_engines,
 )
@@ -404,6 +405,7 @@ class SettingsApplier:
         await self._entry.check_change(new.settings, plan)
         refuse_breakage(self.node, new.settings, plan, restart_changed=restart_changed)
         refuse_gateway_without_engines(self.node, new.settings)
+        refuse_accidental_rename(self.node, new.settings, plan)
 
     def _record_applied_settings(self, new: CandidatePlan, stale_units: Sequence[str]) -> None:
         """Records the candidate's settings as in force, and which running units are stale or await a resize.

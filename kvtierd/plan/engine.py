@@ -112,7 +112,8 @@ class EngineContext(Record):
         work_dir: A directory of the engine's own, for the files of the launch.
         inventory: What the host has: memory, NUMA nodes, NPUs, interfaces and installations of MemCache.
         version: Of the driver's ``package``, as installed or set. ``None`` is unknown: say so in a note, do not guess.
-        index: Counts the engines of this node from 0, for ports and names that must differ.
+        index: Differs between the engines of this node, for ports and names that must differ. It counts their tables
+            from 0. A replica named ``NAME-npuN`` has 64 + N, whichever others there are.
         nodes, node_index: The engine's nodes in the settings' order, head first, and this node's place among them from 0.
         addresses, nic: All nodes' addresses by name, and this node's interface for traffic between them (``None``: unknown).
         role: ``prefill`` or ``decode`` where those are separate engines.

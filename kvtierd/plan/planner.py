@@ -19,6 +19,7 @@ from kvtierd.plan.engines.launch import (
     plan_engine,
 )
 from kvtierd.plan.engines.replica_setup import engine_setup
+from kvtierd.plan.engines.replicas import find_replica_refusal
 from kvtierd.plan.engines.resources import engine_resources
 from kvtierd.plan.gateway import GatewayDriver
 from kvtierd.plan.gateways.launch import plan_gateway
@@ -401,10 +402,8 @@ def _engine_ports(node: NodeContext) -> set[int]:
     """Returns the local engines' HTTP ports: the configured one of each, or its driver's default."""
     ports = set()
     for engine in node.engines:
-        port = engine.port
         driver = node.drivers.get(engine.plugin)
-        if not port and driver:
-            port = driver.default_port
+        port = engine.resolve_port(driver.default_port) if driver else engine.port
         if port:
             ports.add(port)
     return ports
@@ -440,15 +439,25 @@ def _plan_engines(
                 f"engine {engine.name} uses the pool, but the settings have no [pool]",
                 'add [pool] with dram, or turn the engine\'s L3 off (l3 = "off" in args for the bundled drivers)',
             )
-        unit = engine_id(engine.name)
-        setting = f"[[engine]] {engine.name}: port"
-        for purpose, port in planned.http_ports.items():
-            node.ports.claim(port, unit, purpose, address=planned.settings.host, setting=setting)
-        for purpose, port in planned.launch.extra_ports.items():
-            node.ports.claim(port, unit, purpose)
+        # A refused replica claims no ports: their collisions would bury the reason.
+        refusal = find_replica_refusal(planned, engines, node.drivers[engine.plugin])
+        if refusal is None:
+            _claim_engine_ports(node, planned)
+        elif refusal not in node.remarks.refusals:
+            node.remarks.refuse(refusal.code, refusal.message, refusal.hint)
         engines.append(with_environment_and_home(node, planned))
     note_separate_ranks(engines, node.remarks)
     return engines, left_out
+
+
+def _claim_engine_ports(node: NodeContext, planned: PlannedEngine) -> None:
+    engine = planned.settings
+    unit = engine_id(engine.name)
+    setting = f"[[engine]] {engine.table_name}: port"
+    for purpose, port in planned.http_ports.items():
+        node.ports.claim(port, unit, purpose, address=engine.host, setting=setting)
+    for purpose, port in planned.launch.extra_ports.items():
+        node.ports.claim(port, unit, purpose)
 
 
 def _ask_driver(

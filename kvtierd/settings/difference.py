@@ -5,14 +5,17 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
+import re
 import typing
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from kvtierd.base.secrets.files import MASK
 from kvtierd.base.secrets.redact import Redactor, secrets_in
+from kvtierd.base.wording import join_names
 from kvtierd.quantities import MIB, parse_duration, parse_size, size_setting
 from kvtierd.settings.hidden import FREE_SETTINGS, mask_free_setting
+from kvtierd.settings.replica_names import REPLICA_SUFFIX, table_name_of
 
 if typing.TYPE_CHECKING:
     from pydantic.fields import FieldInfo
@@ -67,6 +70,7 @@ class _Difference(typing.Protocol):
 _HIDDEN = "(hidden)"
 _NOT_SET = SettingValue("", "", is_default=True)
 _TABLE_IS_SET = SettingValue("(set)", "table")
+_REPLICA_KEY = re.compile(rf"engine\.(?P<name>.+?{REPLICA_SUFFIX})\.(?P<setting>.+)")
 
 
 def diff_settings(old: Settings, new: Settings) -> list[SettingDifference]:
@@ -93,14 +97,56 @@ def diff_setting_values(
 
 
 def difference_lines(found: Iterable[SettingDifference]) -> list[str]:
-    """Returns a line for each difference, such as ``pool.dram: "64GiB" -> "128GiB"``."""
+    """Returns a line for each difference, such as ``pool.dram: "64GiB" -> "128GiB"``.
+
+    A change to several replicas is one line. Of a replica that joins or leaves others, only devices and port are shown.
+    """
     lines = []
-    for difference in found:
+    for difference, replicas in _merge_replicas(_without_shared_settings(list(found))):
         line = f"{difference.key}: {difference.old or '(not set)'} -> {difference.new or '(not set)'}"
         if difference.old == difference.new:
             line += " (the masked part differs)"
+        if replicas:
+            line += f" (for {join_names(replicas)})"
         lines.append(line)
     return lines
+
+
+def _without_shared_settings(found: Sequence[SettingDifference]) -> list[SettingDifference]:
+    """Returns the differences without those that an added or removed replica has in common with one that stays."""
+    names = next((difference for difference in found if difference.key == "engine"), None)
+    if names is None or not names.old or not names.new:
+        return list(found)
+    old_names = set(json.loads(names.old))
+    new_names = set(json.loads(names.new))
+    staying_tables = {table_name_of(name) for name in old_names & new_names}
+    replicas = {name for name in old_names ^ new_names if table_name_of(name) in staying_tables}
+    own_keys = {f"engine.{name}.{setting}" for name in replicas for setting in ("devices", "port")}
+    return [
+        difference
+        for difference in found
+        if difference.key in own_keys or _find_engine(difference.key, old_names | new_names) not in replicas
+    ]
+
+
+def _find_engine(key: str, names: Iterable[str]) -> str:
+    """Returns the engine that a setting belongs to, or "". The longest name wins, since names may have dots."""
+    return max((name for name in names if key.startswith(f"engine.{name}.")), key=len, default="")
+
+
+def _merge_replicas(found: Sequence[SettingDifference]) -> Iterator[tuple[SettingDifference, list[str]]]:
+    """Yields each difference with no names, but one that several replicas share once, as their table's, with theirs."""
+    replica_names = {match["name"] for each in found if (match := _REPLICA_KEY.fullmatch(each.key))}
+    names = replica_names | {table_name_of(name) for name in replica_names}
+    groups: dict[SettingDifference, dict[str, SettingDifference]] = {}
+    for difference in found:
+        name = _find_engine(difference.key, names)
+        table_key = difference.key.replace(f"engine.{name}.", f"engine.{table_name_of(name)}.", 1)
+        groups.setdefault(dataclasses.replace(difference, key=table_key), {})[name] = difference
+    for of_table, by_name in groups.items():
+        first, *others = by_name.values()
+        # By length first, so that npu2 comes before npu10.
+        yield (of_table, sorted(by_name, key=lambda name: (len(name), name))) if others else (first, [])
 
 
 def could_restore_api_key(found: Iterable[_Difference], status: str) -> bool:
@@ -148,6 +194,8 @@ def setting_values(settings: Settings) -> dict[str, SettingValue]:
 def _section_values(section: Section, prefix: str, redact: Redactor) -> Iterator[tuple[str, SettingValue]]:
     """Yields (dotted key, masked value) for each setting with a value in a section and its nested tables."""
     for name, field in type(section).model_fields.items():
+        if field.exclude:
+            continue
         key = prefix + name
         value = getattr(section, name)
         if _is_section(value):

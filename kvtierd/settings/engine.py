@@ -1,16 +1,21 @@
-"""[[engine]]: one inference engine of a host."""
+"""[[engine]]: the table as it is written, and each inference engine that it stands for."""
 
 from __future__ import annotations
 
+import dataclasses
+import functools
 import ipaddress
 from typing import Annotated, Any, Literal, Self
 
-from pydantic import AfterValidator, BeforeValidator, Field, model_validator
+from pydantic import AfterValidator, BeforeValidator, Field, TypeAdapter, model_validator
 
 from kvtierd.quantities import parse_cpu_list
 from kvtierd.settings.section import AbsolutePath, Duration, Port, RunnerSettings, Size, UnitName
 
 MAX_NETWORKS = 64
+MAX_DEVICES = 64
+
+Device = Annotated[int, Field(ge=0, le=MAX_DEVICES - 1)]
 
 
 def _check_network(text: str) -> str:
@@ -24,8 +29,44 @@ def _check_network(text: str) -> str:
 Network = Annotated[str, AfterValidator(_check_network)]
 
 
-class EngineSettings(RunnerSettings):
-    """[[engine]]: one inference engine on this host."""
+@functools.cache
+def _build_adapter(annotation: Any) -> TypeAdapter[Any]:
+    return TypeAdapter(annotation)
+
+
+def _is_list(value: object) -> bool:
+    return isinstance(value, list | tuple)
+
+
+def _check_devices(value: Any) -> Any:
+    """Validates one list of devices or several, by the value's shape: a union would report the errors of both."""
+    if _is_list(value) and any(map(_is_list, value)):
+        if not all(map(_is_list, value)):
+            raise ValueError("it mixes numbers and lists; put each replica's devices in brackets")
+        devices = _build_adapter(tuple[tuple[Device, ...], ...]).validate_python(value)
+        if not all(devices):
+            raise ValueError("one of its lists is empty; each replica needs a device")
+        numbers = [number for replica in devices for number in replica]
+    else:
+        devices = _build_adapter(tuple[Device, ...]).validate_python(value)
+        numbers = list(devices)
+    if repeated := [number for number in numbers if numbers.count(number) > 1]:
+        raise ValueError(f"it names device {repeated[0]} twice")
+    return devices
+
+
+def _check_ports(value: Any) -> Any:
+    """Validates one port or several, by the value's shape."""
+    if not _is_list(value):
+        return _build_adapter(Port | None).validate_python(value)
+    ports = _build_adapter(tuple[Port, ...]).validate_python(value)
+    if repeated := [port for port in ports if ports.count(port) > 1]:
+        raise ValueError(f"it names port {repeated[0]} twice")
+    return ports
+
+
+class EngineSection(RunnerSettings):
+    """[[engine]]: one inference engine on this host, or several equal ones."""
 
     name: UnitName = Field(description="name of the engine", examples=["qwen3"])
     plugin: str = Field(
@@ -46,11 +87,25 @@ class EngineSettings(RunnerSettings):
         " that reads this file",
         examples=[["host-a"]],
     )
-    devices: tuple[Annotated[int, Field(ge=0, le=63)], ...] = Field(
-        (), description="NPU devices (dies) that the engine uses", examples=[[0, 1]]
+    devices: Annotated[
+        tuple[Device, ...] | tuple[tuple[Device, ...], ...], BeforeValidator(_check_devices)
+    ] = Field(
+        (),
+        description="NPU devices (dies) that the engine uses; with several lists, each is a replica named NAME-npuN,"
+        " where N is its lowest device",
+        examples=[[0, 1], [[0, 1], [2, 3]]],
     )
-    port: Port | None = Field(
-        None, description="HTTP port of the engine; default: set by the driver", examples=[8113]
+    base_device: Device | None = Field(
+        None,
+        description="the replica whose lowest device this is has name and port as they are written; default: 0",
+        examples=[4],
+        exclude_if=lambda value: value is None,
+    )
+    port: Annotated[tuple[Port, ...] | Port | None, BeforeValidator(_check_ports)] = Field(
+        None,
+        description="HTTP port of the engine; default: set by the driver. A replica adds its lowest device, less"
+        " base_device; or write a port for each list of devices",
+        examples=[8113, [8113, 8114]],
     )
     host: str = Field(
         "127.0.0.1",
@@ -158,13 +213,11 @@ class EngineSettings(RunnerSettings):
 
     @model_validator(mode="after")
     def _check_placement(self) -> Self:
-        """Raises ``ValueError`` for an invalid ``host`` or ``cpus``, a repeated device, or ``cann_home`` with docker."""
+        """Raises ``ValueError`` for an invalid ``host`` or ``cpus``, or ``cann_home`` with docker."""
         try:
             ipaddress.ip_address(self.host)
         except ValueError:
             raise ValueError(f"host {self.host!r} is not an IP address") from None
-        if len(set(self.devices)) != len(self.devices):
-            raise ValueError("devices names one device twice")
         if self.cann_home and self.runner == "docker":
             raise ValueError(
                 "cann_home is for engines on the host; remove it, since a container has its image's CANN"
@@ -172,3 +225,35 @@ class EngineSettings(RunnerSettings):
         if self.cpus not in {"auto", "all", "numa"}:
             parse_cpu_list(self.cpus)
         return self
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ReplicaOrigin:
+    """The table with several lists of devices that an engine was made from.
+
+    Attributes:
+        has_base_device: The operator has written ``base_device``.
+        port_offset: The engine's lowest device, less the base device.
+    """
+
+    table_name: str
+    has_base_device: bool
+    port_offset: int
+
+
+class EngineSettings(EngineSection):
+    """One engine: a table with one list of devices, or one replica of a table with several."""
+
+    devices: tuple[Device, ...] = ()
+    port: Port | None = None
+    origin: ReplicaOrigin | None = Field(None, exclude=True)
+
+    @property
+    def table_name(self) -> str:
+        """The name of its ``[[engine]]``, by which a drop-in changes it."""
+        return self.origin.table_name if self.origin else self.name
+
+    def resolve_port(self, default_port: int) -> int:
+        """Returns its HTTP port. ``default_port`` is its driver's."""
+        offset = self.origin.port_offset if self.origin else 0
+        return self.port or default_port + offset

@@ -26,6 +26,8 @@ from kvtierd.settings.locate import Path as KeyPath
 from kvtierd.settings.locate import key_lines, line_of
 from kvtierd.settings.model import Settings
 from kvtierd.settings.quoting import mask_quoted_input, mask_quoted_names, mask_rejected, quote_line
+from kvtierd.settings.replica_names import table_name_of
+from kvtierd.settings.replicas import TABLE_ERROR
 from kvtierd.settings.schema import field_at, model_of, type_at
 from kvtierd.settings.sources import (
     MAX_FILE_BYTES,
@@ -260,6 +262,8 @@ def _depends_on_other_files(detail: ErrorDetails) -> bool:
     if detail["type"] == "missing":
         # Engines are merged by name; other lists are replaced whole.
         return path[-1] != "name" if path[0] == "engine" else not any(isinstance(p, int) for p in path)
+    if detail["type"] == TABLE_ERROR:
+        return True
     field, _ = field_at(path)
     return detail["type"] == "value_error" and (field is None or model_of(field) is not None)
 
@@ -494,6 +498,9 @@ def _explain_error(
     elif kind == "missing":
         code = "missing-key"
         message = f"the key {path[-1]!r} is missing"
+        hint = _replica_table_hint(path, detail["input"], merged.values) or hint
+    elif kind == TABLE_ERROR:
+        hint = detail["ctx"]["hint"]
     elif kind == "value_error":
         message = mask_quoted_input(detail["msg"].removeprefix("Value error, "), detail["input"])
     elif kind in {"literal_error", "enum"}:
@@ -511,6 +518,22 @@ def _explain_error(
     else:
         message = f"{_format_input(detail)}: {_reword_message(detail)}"
     return SettingsProblem(file, line, key, code, message, hint)
+
+
+def _replica_table_hint(path: KeyPath, table: Mapping[str, Any], values: Mapping[str, Any]) -> str:
+    """Returns a hint if the table that lacks a key has the name of another table's replica; else ""."""
+    name = table.get("name")
+    engines = values.get("engine")
+    if path[0] != "engine" or not isinstance(name, str) or not isinstance(engines, list):
+        return ""
+    table_name = table_name_of(name)
+    names = [engine.get("name") for engine in engines if isinstance(engine, dict)]
+    if table_name == name or table_name not in names:
+        return ""
+    return (
+        f"a replica cannot be changed alone: write name = {_format_name(table_name)!r} to change all,"
+        " or move its devices to an [[engine]] with all keys"
+    )
 
 
 def _format_name(name: str | int) -> str:

@@ -12,10 +12,10 @@ from pydantic import Field, field_validator, model_validator
 
 from kvtierd.quantities import GIB, parse_duration
 from kvtierd.settings.cluster import ClusterSettings
-from kvtierd.settings.engine import EngineSettings
 from kvtierd.settings.gateway import GatewaySettings
 from kvtierd.settings.observe import ObserveSettings
 from kvtierd.settings.policy import PolicySettings
+from kvtierd.settings.replicas import Engines
 from kvtierd.settings.section import AbsolutePath, Duration, Port, RunnerSettings, Section, Size, UnitName
 from kvtierd.settings.sources import DEFAULT_STATE_DIRECTORY
 
@@ -414,7 +414,7 @@ class Settings(Section):
     pool: PoolSettings = Field(PoolSettings(dram=0), description="this host's share of the pool")
     meta: MetaSettings = Field(MetaSettings(), description="the MetaService and the pool holders")
     cluster: ClusterSettings = Field(ClusterSettings(), description="hosts that share the pool")
-    engine: tuple[EngineSettings, ...] = Field((), description="inference engines")
+    engine: Engines = Field((), description="inference engines")
     gateway: GatewaySettings | None = Field(
         None,
         description="one address for clients in front of the engines",
@@ -469,18 +469,14 @@ class Settings(Section):
         return self
 
     @model_validator(mode="after")
-    def _check_engine_names_and_nodes(self) -> Self:
-        """Raises ``ValueError`` if two engines have one name, or if a cluster has no peer for an engine's node."""
-        names = [e.name for e in self.engine]
-        duplicates = sorted({n for n in names if names.count(n) > 1})
-        if duplicates:
-            raise ValueError(f"two engines are named {duplicates[0]!r}")
+    def _check_engine_nodes(self) -> Self:
+        """Raises ``ValueError`` if a cluster has no peer for an engine's node."""
         peer_names = {p.name for p in self.cluster.peers}
         for engine in self.engine:
             unknown = [n for n in engine.nodes if peer_names and n not in peer_names]
             if unknown:
                 raise ValueError(
-                    f"engine {engine.name!r} names node {unknown[0]!r}, which is not among the peers"
+                    f"engine {engine.table_name!r} names node {unknown[0]!r}, which is not among the peers"
                 )
         return self
 

@@ -12,9 +12,12 @@ from kvtierd.quantities import parse_duration, parse_size
 
 Size = Annotated[int, BeforeValidator(parse_size)]
 Duration = Annotated[float, BeforeValidator(parse_duration)]
-Port = Annotated[int, Field(ge=1025, le=65535)]
+MIN_PORT = 1025
+MAX_PORT = 65535
+Port = Annotated[int, Field(ge=MIN_PORT, le=MAX_PORT)]
 
-_NAME = re.compile(r"[a-z0-9](?:[a-z0-9._-]{0,62})")
+MAX_NAME_CHARS = 63
+_NAME = re.compile(rf"[a-z0-9][a-z0-9._-]{{0,{MAX_NAME_CHARS - 1}}}")
 _CONTAINER_KEYS = (
     "image",
     "mounts",
@@ -45,7 +48,9 @@ def _check_absolute_path(value: object) -> object:
 def _check_unit_name(value: object) -> object:
     """Returns the value, or raises ``ValueError`` for a text that is no valid name of a unit or node."""
     if isinstance(value, str) and not _NAME.fullmatch(value):
-        raise ValueError(f"{value!r} is not a name: small letters, digits, '.', '_' and '-', at most 63")
+        raise ValueError(
+            f"{value!r} is not a name: small letters, digits, '.', '_' and '-', at most {MAX_NAME_CHARS}"
+        )
     return value
 
 

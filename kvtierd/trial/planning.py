@@ -208,8 +208,9 @@ class _RankDriver:
 
     def launch(self, context: EngineContext) -> EngineLaunch:
         engines = self.settings.engine
-        own_keys = _block_key_per_rank(engines[context.index])
-        earlier_keys = [key for engine in engines[: context.index] for key in _block_key_per_rank(engine)]
+        position = [engine.name for engine in engines].index(context.name)
+        own_keys = _block_key_per_rank(engines[position])
+        earlier_keys = [key for engine in engines[:position] for key in _block_key_per_rank(engine)]
         env = merge_env(context.memcache_env, context.env)
         env["MMC_LOCAL_CONFIG_PATH"] = context.local_conf_path
         if context.devices:

@@ -168,4 +168,6 @@ def _describe_annotation(annotation: Any) -> str:
 
 
 def _pluralize_type_name(kind: str) -> str:
+    if kind.startswith("list of "):
+        return "such lists"
     return kind.replace("text", "texts").replace("number", "numbers", 1)

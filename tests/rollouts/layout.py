@@ -12,6 +12,7 @@ OPTION_FILE = "/etc/engine.yaml"
 FIRST_PORT = 8100
 FEATURES = frozenset(
     {"group", "pool", "gateway", "config", "flush", "retries", "clients", "long-loads", "revisions", "hidden"}
+    | {"replicas"}
 )
 
 
@@ -23,6 +24,7 @@ class Layout:
     The first host is the master and runs the gateway. A cluster always has a pool, as its settings must.
     With ``revisions``, all hosts begin with the same main file and allow revisions.
     With ``hidden``, the engines' values have names under which kvtierd takes them for possible secrets.
+    With ``replicas``, a model has one ``[[engine]]`` with its name, and an engine's digit is its device.
     """
 
     engines_by_host: dict[str, tuple[str, ...]]
@@ -196,6 +198,31 @@ class SharedSettings(HostSettings):
         ]
         lines += ["args.spans-hosts = true"] if engine.startswith("w") else []
         return lines
+
+
+@dataclasses.dataclass
+class ReplicaSettings(HostSettings):
+    """A file with one table for each model.
+
+    Attributes:
+        device_lines: By model, the lines of its table that say where its engines run.
+    """
+
+    device_lines: dict[str, list[str]] = dataclasses.field(default_factory=dict)
+
+    @classmethod
+    def first(cls, layout, host):
+        engines = layout.engines_by_host[host]
+        settings = cls(layout, host, list(layout.engines_by_host), {engine: engine[0] for engine in engines})
+        settings.device_lines = {engine[0]: [f"devices = [{engine[1:]}]"] for engine in engines}
+        return settings
+
+    def _listed_engines(self):
+        return self.device_lines
+
+    def _place_lines(self, model):
+        port = FIRST_PORT + 100 * list(self.device_lines).index(model)
+        return [f'name = "{model}"', f"port = {port}", *self.device_lines[model]]
 
 
 def values_in(text):

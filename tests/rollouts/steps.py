@@ -99,6 +99,22 @@ class Steps:
             del host.settings.names[slot]
             await self.apply(host.name)
 
+    async def replicas(self, name, model, *lines):
+        """Applies lines such as ``devices=[[0],[2]]`` in the model's table. The last word lists the expected names."""
+        host = self._world.hosts[name]
+        *host.settings.device_lines[model], expected_names = lines
+        devices = re.findall(r"\d+", lines[0])
+        names = dict(zip((model + device for device in devices), expected_names.split(","), strict=True))
+        for slot in [slot for slot in host.settings.names if slot[0] == model and slot not in names]:
+            self._judge.wish(host, slot).is_stopped = True
+            self._judge.turns.end((name, slot))
+            del host.settings.names[slot]
+        for slot in names.keys() - host.settings.names.keys():
+            self._judge.wish(host, slot).is_stopped = False
+            self._judge.wish(host, slot).starts_freely = True
+        host.settings.names |= names
+        await self.apply(name)
+
     async def gateway_model(self, hosts, model):
         for host in self._hosts(hosts):
             host.settings.gateway_model = model
@@ -325,6 +341,23 @@ class Steps:
             while (run := run.previous) is not None:
                 starts += 1
             self._expect(starts == int(count), f"{slot} on {name} has been started {starts} times")
+
+    def expect_port(self, name, slot, port):
+        run = self._world.hosts[name].backend.last_runs[slot]
+        self._expect(run.serves and run.spec.ports == (int(port),), f"{run} has the ports {run.spec.ports}")
+
+    async def expect_refused(self, name, code, model, *lines):
+        """Applies other lines in the model's table, expects this error, and writes the earlier ones again."""
+        host = self._world.hosts[name]
+        lines_before = host.settings.device_lines[model]
+        host.settings.device_lines[model] = list(lines)
+        host.write_settings()
+        reply = await self.operator.call(host, "Reload", pb.ReloadRequest(restart_changed=True))
+        self._expect(
+            getattr(reply, "stable_code", "") == code, f"apply on {name} was not refused with {code}"
+        )
+        host.settings.device_lines[model] = lines_before
+        host.write_settings()
 
     def expect_clients(self, model, *statuses):
         """Expects these statuses, and no others, in the answers of the last five seconds."""

@@ -11,6 +11,7 @@ from kvtierd.node.state import Node
 from kvtierd.plan.model import NodePlan
 from kvtierd.plan.units import META_ID, engine_id
 from kvtierd.settings import Settings
+from kvtierd.settings.replicas import find_accidental_renames
 
 
 def refuse_breakage(node: Node, settings: Settings, plan: NodePlan, *, restart_changed: bool) -> None:
@@ -61,6 +62,30 @@ def refuse_breakage(node: Node, settings: Settings, plan: NodePlan, *, restart_c
             f"these settings need a restart of {' and '.join(moved)}",
             hint="kvtierctl apply does it; nothing has been changed",
             code="plan.needs-apply",
+        )
+
+
+def refuse_accidental_rename(node: Node, new: Settings, plan: NodePlan) -> None:
+    """Raises ``PlanError`` if a running engine would be renamed only because its ``devices`` change their form.
+
+    Only a change is refused, so a node always starts.
+    """
+    if not node.plan_state.is_accepted:
+        return
+    running = {view.id for view in node.supervisor.views() if view.pid}
+    for before, after in find_accidental_renames(node.settings.engine, new.engine):
+        if engine_id(before.name) not in running or plan.unit(engine_id(after.name)) is None:
+            continue
+        if after.origin is None:
+            remedy = f"keep the outer brackets, as in devices = [{list(after.devices)}]"
+        else:
+            remedy = f"add base_device = {min(after.devices)} to [[engine]] {after.table_name}"
+        raise PlanError(
+            f"engine {before.name} would be restarted as {after.name}",
+            why="a replica is named after its lowest device, unless that is base_device, by default 0",
+            hint=f"to leave it running, {remedy}; to rename it, run kvtierctl stop {before.name} first;"
+            " nothing has been changed",
+            code="plan.replica-renamed",
         )
 
 

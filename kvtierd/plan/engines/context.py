@@ -8,6 +8,7 @@ from kvtierd.plan.engine import EngineContext, EngineDriver, EngineProfile, Pref
 from kvtierd.plan.engines.config_overrides import file_args
 from kvtierd.plan.engines.identity import path_on_host
 from kvtierd.plan.engines.launch import note_driver_fault
+from kvtierd.plan.engines.replicas import engine_index
 from kvtierd.plan.environment import ascend_env, memcache_env, merge_env, split_references
 from kvtierd.plan.inventory import Inventory, MemcacheInstall
 from kvtierd.plan.network.addresses import reachable_address
@@ -38,7 +39,7 @@ def build_engine_context(
         cache_by_config=node.inventory.model_caches.get(path_on_host(engine.model, engine.mounts)),
         devices=engine.devices,
         host=engine.host,
-        port=engine.port or driver.default_port,
+        port=engine.resolve_port(driver.default_port),
         python=_engine_python(node, engine),
         args=engine.args,
         file_args=file_args(node.inventory.option_files.get(engine.name), profile),
@@ -48,7 +49,7 @@ def build_engine_context(
         work_dir=f"{node.settings.paths.state}/engines/{engine.name}",
         inventory=_inventory_for_engine(node, engine),
         version=version,
-        index=node.engines.index(engine),
+        index=engine_index(engine, node.engines),
         nodes=nodes,
         node_index=nodes.index(node.name) if node.name in nodes else 0,
         addresses={p.name: p.address for p in peers},

@@ -179,10 +179,18 @@ def _pass_directory(comparison: Comparison, mode: CacheMode, pass_name: str) -> 
 
 
 def _configured_args(comparison: Comparison, unit: dict[str, Any]) -> Args:
-    """Returns the engine's args from the settings file. Raises ``WorkloadError`` if the engine is not there."""
+    """Returns the engine's args from the settings file. Raises ``WorkloadError`` unless it has a table there."""
     for engine in load_settings(comparison.settings).engine:
-        if engine.name == _engine_name(unit["id"]):
-            return engine.args
+        if engine.name != _engine_name(unit["id"]):
+            continue
+        if engine.origin is not None:
+            raise WorkloadError(
+                f"engine {engine.name} is a replica of [[engine]] {engine.table_name}",
+                why="a comparison changes the args of one engine, and replicas share theirs",
+                hint=f"move its devices {list(engine.devices)} to an [[engine]] of their own, and compare that",
+                code="compare.replica",
+            )
+        return engine.args
     raise WorkloadError(
         f"{comparison.settings} has no engine named {comparison.engine!r}",
         hint="name the file that the daemon reads: kvtierctl --settings FILE bench compare",

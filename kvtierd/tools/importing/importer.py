@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
@@ -38,6 +39,7 @@ from kvtierd.tools.importing.plain_scripts import remove_planned_options
 from kvtierd.tools.importing.pool import convert_pool_confs, dram_bytes_per_rank, parse_conf_values
 from kvtierd.tools.importing.pool_size import PoolProposal, propose_pool
 from kvtierd.tools.importing.ranks import compare_ports, join_ranks
+from kvtierd.tools.importing.replicas import join_replicas
 from kvtierd.tools.importing.rights import restrict_to_author, sanitize_for_inventory
 
 _TRIAL_POOL = "64GiB"  # any size will do: the trial's refusals are not looked at
@@ -52,6 +54,8 @@ class ImportResult:
 
     Attributes:
         tables: The settings, without secrets.
+        engines: Each engine that was found.
+        engine_tables: Each ``[[engine]]`` of ``tables`` with its secrets. Equal engines have one.
         differences: By the engine's name.
         plan: For this host as it will be once the old engines have stopped.
         has_npus: Without any, the plan is good for the comparison only.
@@ -59,6 +63,7 @@ class ImportResult:
 
     tables: dict[str, Any]
     engines: list[EngineTable]
+    engine_tables: list[EngineTable]
     differences: dict[str, list[Difference]]
     remarks: list[str]
     plan: NodePlan
@@ -142,6 +147,10 @@ def import_engines(
     plan = plan_for(_validate_settings(tables, engines), host, plugins)
     if keep_spare_cards(engines, plan, host.npus):
         plan = plan_for(_validate_settings(tables, engines), host, plugins)
+    engine_tables = join_replicas(engines, functools.partial(_adds_no_refusal, plan, tables, host, plugins))
+    if len(engine_tables) < len(engines):
+        tables["engine"] = [engine.table for engine in engine_tables]
+        plan = plan_for(_validate_settings(tables, engine_tables), host, plugins)
     plan = plan.model_copy(update={"refusals": (*plan.refusals, *size_refusals)})
     remarks += [
         note.message for note in trial.notes if note.code == "engine.no-pool" and note not in plan.notes
@@ -149,7 +158,34 @@ def import_engines(
     for engine in engines:
         engine.remarks += _other_store_remarks(engine, plan)
     compared = {engine.table["name"]: _compare_with_plan(engine, plan, plugins) for engine in engines}
-    return ImportResult(tables, engines, compared, remarks, with_program_warnings(plan), bool(host.npus))
+    plan = with_program_warnings(plan)
+    return ImportResult(tables, engines, engine_tables, compared, remarks, plan, bool(host.npus))
+
+
+def _adds_no_refusal(
+    plan: NodePlan,
+    tables: Mapping[str, Any],
+    host: Inventory,
+    plugins: PluginSet,
+    engines: Sequence[EngineTable],
+) -> bool:
+    """Returns whether the tables with these engines in place of their own get only refusals that ``plan`` has."""
+    settings = _validate_settings({**tables, "engine": [engine.table for engine in engines]}, engines)
+    codes = {refusal.code for refusal in plan_for(settings, host, plugins).refusals}
+    return codes <= {refusal.code for refusal in plan.refusals}
+
+
+def keep_only_engines(result: ImportResult) -> ImportResult:
+    """Returns the result for settings that have their own pool and MetaService: without those, and all said of them."""
+    plan = result.plan
+    notes = tuple(note for note in plan.notes if note.code.startswith("engine."))
+    refusals = tuple(refusal for refusal in plan.refusals if refusal.code.startswith(("engine.", "port.")))
+    return dataclasses.replace(
+        result,
+        tables={"engine": result.tables["engine"]},
+        remarks=[],
+        plan=plan.model_copy(update={"notes": notes, "refusals": refusals}),
+    )
 
 
 def is_pool_user(engine: EngineTable, plan: NodePlan) -> bool:

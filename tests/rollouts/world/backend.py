@@ -132,6 +132,8 @@ class SimulatedBackend:
             spec.id, f"run{number}", FIRST_PID + number, self._host.clock.unix_seconds(), digest
         )
         slot = spec.name.partition("-")[0] if spec.kind == "engine" else spec.kind
+        if spec.kind == "engine" and "replicas" in world.layout.features:
+            slot += str(spec.devices[0])
         values = read_values(self._host, spec)
         run = Run(self._host, spec, slot, process, values, world.now_seconds, self.last_runs.get(slot))
         self.runs[spec.id] = self.last_runs[slot] = run

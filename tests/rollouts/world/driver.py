@@ -49,6 +49,7 @@ class SimulatedDriver:
         argv += ["--served-name", context.args["served-name"]] if "served-name" in context.args else []
         argv += ["--pool", "on"] if context.local_conf_path else []
         argv += ["--node-rank", str(context.node_index)] if spans_hosts else []
+        argv += ["--lookup-port", str(context.index)] if context.devices else []
         probe = LogProbe(contains=READY_LINE) if is_follower else HttpProbe(url=f"{context.url}/health")
         return EngineLaunch(
             argv=tuple(argv),

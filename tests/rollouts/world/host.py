@@ -18,7 +18,14 @@ from kvtierd.node.access import HostAccess
 from kvtierd.revisions.main_file import allow_revisions
 from kvtierd.rollout.boot_settings import choose_settings
 from kvtierd.units.backend_choice import BackendChoice
-from tests.rollouts.layout import OPTION_FILE, HostSettings, SharedSettings, model_path, values_in
+from tests.rollouts.layout import (
+    OPTION_FILE,
+    HostSettings,
+    ReplicaSettings,
+    SharedSettings,
+    model_path,
+    values_in,
+)
 from tests.rollouts.world.backend import SimulatedBackend
 from tests.rollouts.world.driver import make_plugins
 from tests.rollouts.world.grpc_wire import GrpcStandIn
@@ -89,6 +96,8 @@ class Host:
         (self.directory / "root/proc/meminfo").write_text(MEMINFO)
         if "revisions" in layout.features:
             self._prepare_for_revisions()
+        if "replicas" in layout.features:
+            self.settings = ReplicaSettings.first(layout, name)
         self.write_settings()
 
     # -- files

@@ -328,6 +328,7 @@ def test_every_example_plans_on_some_recorded_host(run):
         "sglang-a3": "a3-16dies", "emulation": "emulated-small",
         "cluster-gateway-a2": "a2-8cards", "etcd": "a3-16dies", "direct": "a3-16dies",
         "prefill-decode-a2": "a2-8cards", "data-parallel-a3": "a3-16dies", "cpu-chat": "emulated-small",
+        "replicas-a3": "a3-16dies",
     }  # fmt: skip
     assert set(hosts) == {p.stem for p in Path("examples").glob("*.toml")}
     for example, host in hosts.items():
