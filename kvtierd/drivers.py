@@ -92,6 +92,7 @@ class BoundedDriver:
         self.package = driver.package
         self.versions = driver.versions
         self.pool_options = getattr(driver, "pool_options", ())
+        self.multi_host_options = getattr(driver, "multi_host_options", ())
         # As it is: ``pool_options.drop_options`` gives this call its deadline.
         self.value_without_pool = getattr(driver, "value_without_pool", None)
 

@@ -423,7 +423,7 @@ def _plan_engines(
     Returns the planned engines, and the reason for each engine that is left out, by name. Engines in ``skipped`` are in
     neither result.
     """
-    engines = []
+    engines: list[PlannedEngine] = []
     left_out = {}
     for engine in node.engines:
         if engine.name in skipped:

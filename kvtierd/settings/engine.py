@@ -97,7 +97,7 @@ class EngineSection(RunnerSettings):
     )
     base_device: Device | None = Field(
         None,
-        description="the replica whose lowest device this is has name and port as they are written; default: 0",
+        description="lowest device of the replica that keeps the plain name and port; default: 0",
         examples=[4],
         exclude_if=lambda value: value is None,
     )

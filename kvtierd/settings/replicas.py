@@ -108,7 +108,7 @@ def _build_replica(table: EngineSection, position: int, devices: tuple[int, ...]
 def _build_engine(table: EngineSection, **own: Any) -> EngineSettings:
     """Returns an engine with the table's validated values and its own. It keeps which keys the operator has written."""
     written = table.model_fields_set - {"base_device"}
-    values = dict(table) | {"base_device": None} | own
+    values: dict[str, Any] = dict(table) | {"base_device": None} | own
     return EngineSettings.model_construct(written, **values)
 
 

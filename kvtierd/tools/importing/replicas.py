@@ -1,4 +1,4 @@
-"""Writes imported engines that differ only in their devices and ports as the replicas of one table. Pure."""
+"""Writes imported engines that differ only in their devices and ports as the replicas of one table."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ PEERS = [{"name": "a", "address": "192.0.2.1"}, {"name": "b", "address": "192.0.
 
 @pytest.fixture(scope="module")
 def drivers():
-    return load_plugins().drivers
+    return load_plugins().bounded
 
 
 def table(devices, plugin="vllm-ascend", args=None, **keys):

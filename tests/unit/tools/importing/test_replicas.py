@@ -51,11 +51,11 @@ def test_engines_that_cannot_be_replicas_stay_apart(tmp_path, options, starts, d
 
 def test_replicas_share_their_secrets_files(tmp_path):
     words = import_words(tmp_path, "2,3 8101", "0,1 8100", options="--api-key the-same-key")
-    words[0].write_text("export HF_TOKEN=hf_abcdefghijklmnop\n" + words[0].read_text())
+    words[0].write_text("export STORE_PASSWORD=the-same-password\n" + words[0].read_text())
     run_import(*words, "--output", tmp_path / "etc/kvtierd.toml")
     engines = load_settings(tmp_path / "etc/kvtierd.toml", {}).engine
     assert [engine.name for engine in engines] == ["q", "q-npu2"]
-    assert {engine.env["HF_TOKEN"] for engine in engines} == {"hf_abcdefghijklmnop"}
+    assert {engine.env["STORE_PASSWORD"] for engine in engines} == {"the-same-password"}
     (key_file,) = tmp_path.glob("etc/*.key")
     assert {engine.api_key_file for engine in engines} == {str(key_file)}
 
