@@ -216,6 +216,14 @@ def test_settings_that_the_daemon_does_not_read(lab, tmp_path):
     assert not (other.parent / "conf.d").exists()
 
 
+def test_a_replica_is_not_compared_since_its_drop_in_would_change_the_others(lab):
+    lab.settings.write_text(SETTINGS.replace('name = "ref"\n', 'name = "ref"\ndevices = [[0], [1]]\n'))
+    with pytest.raises(WorkloadError) as caught:
+        compare(lab.comparison, lab.daemon)
+    assert caught.value.stable_code == "compare.replica"
+    assert not lab.drop_in.exists()
+
+
 def test_a_drop_in_that_was_left_over(lab):
     lab.drop_in.parent.mkdir()
     lab.drop_in.write_text("")
