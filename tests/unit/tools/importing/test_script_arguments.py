@@ -37,7 +37,7 @@ def test_each_start_gives_an_engine_also_in_a_container(tmp_path):
     script = write_file(tmp_path / "rank.sh", RANK)
     docker = write_file(tmp_path / "docker.sh", "docker run --net=host --runtime=ascend -it i bash")
     engines = run_import(script, docker, "--args", "2 8001", "--args", "5 8002").settings["engine"]
-    assert [(e["devices"], e["port"], e["image"]) for e in engines] == [([2], 8001, "i"), ([5], 8002, "i")]
+    assert [(e["devices"], e["port"], e["image"]) for e in engines] == [([[2], [5]], [8001, 8002], "i")]
 
 
 def test_a_missing_argument_is_named(tmp_path):
