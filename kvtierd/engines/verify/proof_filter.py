@@ -52,28 +52,29 @@ class ProofFilter:
 
     Attributes:
         hidden: What is subtracted, by the counter's name.
+        before: The counters at the beginning of the proof under way, which an earlier daemon may have begun.
     """
 
-    def __init__(self, hidden: Counts) -> None:
+    def __init__(self, hidden: Counts, before: Counts | None = None) -> None:
         self.hidden = dict(hidden)
-        self._before: Counts | None = None  # during a proof
+        self.before = before
         self._shown: dict[str, float] = {}
         self._last: tuple[EngineObservation, EngineObservation] | None = None
 
     def begin_proof(self, before: EngineObservation) -> None:
-        self._before = _list_counts(before)
+        self.before = _list_counts(before)
 
     def end_proof(self, after: EngineObservation | None) -> None:
         """Hides what was counted since ``begin_proof``. Without an observation, that stays in."""
         if after is not None and (before := self._before_unless_busy(_list_counts(after))) is not None:
             for name, value in _list_counts(after).items():
                 self.hidden[name] = self.hidden.get(name, 0) + max(0, value - before.get(name, 0))
-        self._before = None
+        self.before = None
         self._last = None
 
     def apply(self, observation: EngineObservation) -> EngineObservation:
         """Returns the observation less all proofs. Its counters stand still during one."""
-        if not self.hidden and self._before is None:
+        if not self.hidden and self.before is None:
             return observation
         if self._last is not None and self._last[0] is observation:
             return self._last[1]  # the same object lets later steps reuse their results
@@ -87,7 +88,7 @@ class ProofFilter:
         return self._last[1]
 
     def _before_unless_busy(self, counts: Counts) -> Counts | None:
-        if self._before is None:
+        if self.before is None:
             return None
-        is_busy = _count_requests(counts) - _count_requests(self._before) > MAX_HIDDEN_REQUESTS
-        return None if is_busy else self._before
+        is_busy = _count_requests(counts) - _count_requests(self.before) > MAX_HIDDEN_REQUESTS
+        return None if is_busy else self.before

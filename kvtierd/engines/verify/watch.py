@@ -239,7 +239,9 @@ class HitProofWatch:
             left_seconds = record.at_unix_seconds + pause_seconds - unix_seconds()
             job = Job(f"prove the hits of {unit_id}")
             self._runs[unit_id] = _Run(
-                ProofFilter(record.probe_counts), job, monotonic_seconds() + left_seconds
+                ProofFilter(record.probe_counts, record.counts_before_proof),
+                job,
+                monotonic_seconds() + left_seconds,
             )
         return self._runs[unit_id]
 
@@ -266,7 +268,6 @@ class HitProofWatch:
             probe_field=field,
             probe_key=record.probe_key if field else "",
             block_tokens=self.block_tokens(spec.id),
-            proof_tokens=record.prompt_tokens,
         )
         asker = Asker(subject, max_tokens=1, timeout_seconds=prover.DEADLINE_SECONDS)
         run.due_seconds = monotonic_seconds() + node.settings.policy.prove_every
@@ -274,7 +275,8 @@ class HitProofWatch:
         if before is not None and before.paused and not record.is_pending:
             return
         if before is not None:
-            run.filter.begin_proof(before)
+            self._begin_counting(spec.id, before, is_guarded=bool(field))
+        subject = dataclasses.replace(subject, proof_tokens=node.proofs.records[spec.id].prompt_tokens)
         run.probed_until_unix_seconds = math.inf
         after = None
         try:
@@ -288,7 +290,7 @@ class HitProofWatch:
             finding = ProofFinding(ProofVerdict.UNDECIDED, describe_exception(error))
         finally:
             run.filter.end_proof(after)
-        node.proofs.update(spec.id, probe_counts=dict(run.filter.hidden))
+        node.proofs.update(spec.id, probe_counts=dict(run.filter.hidden), counts_before_proof=None)
         run.probed_until_unix_seconds = unix_seconds() + _ENDING_SECONDS if finding.is_cut_short else 0.0
         if not finding.is_cut_short:
             run.has_hung = False
@@ -303,6 +305,22 @@ class HitProofWatch:
         run.due_seconds = monotonic_seconds() + pause_seconds
         self._give_orders(spec)  # before the status can say that the proof has ended
         node.supervisor.wake()
+
+    def _begin_counting(self, unit_id: str, counters: EngineObservation, *, is_guarded: bool) -> None:
+        """Has the coming probes left out of the engine's traffic, also if this daemon ends among them."""
+        proofs = self._node.proofs
+        proof_filter = self._run_of(unit_id).filter
+        if proof_filter.before is not None:
+            proof_filter.end_proof(counters)
+            # Some of these requests may have been a client's, so a conviction must heal the caches.
+            proofs.update(
+                unit_id, probe_counts=dict(proof_filter.hidden), counts_before_proof=None, was_open=True
+            )
+        proof_filter.begin_proof(counters)
+        if not is_guarded:
+            # Saved before the first probe. Or the next daemon would take the probes for clients, and make no proof.
+            proofs.update(unit_id, counts_before_proof=proof_filter.before)
+            proofs.save()
 
     async def _compare_with_other_host(self, subject: EngineUnderTest, number: int) -> None:
         """Loads the blocks of another host's proof. ``number`` chooses that host, and the rank."""

@@ -48,6 +48,7 @@ class ProofRecord(Record):
         saved: The seed and length of the prompt that a right proof has left in the pool.
         foreign_evidence: By "UNIT on NODE", how the blocks of that engine differ; "" if they do not.
         probe_counts: What the proofs have added to the engine's counters; see ``ProofFilter``.
+        counts_before_proof: Those counters when the proof under way began, if the engine has no guard.
     """
 
     verdict: ProofVerdict = ProofVerdict.RUNNING
@@ -67,6 +68,7 @@ class ProofRecord(Record):
     saved: tuple[int, int] | None = None
     foreign_evidence: dict[str, str] = Field(default_factory=dict)
     probe_counts: dict[str, float] = Field(default_factory=dict)
+    counts_before_proof: dict[str, float] | None = None
 
     @property
     def is_pending(self) -> bool:

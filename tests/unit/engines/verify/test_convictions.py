@@ -12,17 +12,21 @@ from kvtierd.cluster.peers.facts import NodeFacts, ProofFacts, Replica
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.pool_wait import PoolWait
 from kvtierd.engines.verify import prover
+from kvtierd.engines.verify.asking import Asker
 from kvtierd.engines.verify.convictions import Remedy, choose_remedy
 from kvtierd.engines.verify.guard_orders import ORDERS_NAME
+from kvtierd.engines.verify.proof_filter import MAX_HIDDEN_REQUESTS
 from kvtierd.engines.verify.trust import ProofFinding
 from kvtierd.engines.verify.watch import HitProofWatch
-from kvtierd.node.stores.hit_proofs import ProofVerdict
+from kvtierd.node.stores.hit_proofs import HitProofs, ProofVerdict
+from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.model import EnginePatch, EngineTalk, HttpCall, KeyPlan
 from kvtierd.plugins import PluginSet
 from kvtierd.settings import EngineSettings
 from kvtierd.units.backend import ProcessExit
 from tests.support.mocks import mock_of
 from tests.support.node_lab import change_plan, make_node, make_pool, unit_spec
+from tests.support.waiting import until
 
 UNIT = "kvtier-engine-e"
 HTTP = EngineTalk(base_url="http://127.0.0.1:1")
@@ -257,3 +261,39 @@ async def test_only_probes_that_end_an_engine_twice_convict_it(
         lab.restart(**end)
     await lab.run_round(RIGHT)
     assert bool(lab.node.proofs.why_convicted(UNIT)) == lab.read_orders()["is_closed"] == is_convicted
+
+
+@pytest.mark.parametrize(("requests", "proof_tokens"), [(20, 2000), (MAX_HIDDEN_REQUESTS + 1, 0)])
+async def test_the_probes_of_a_killed_daemon_are_not_taken_for_clients(
+    tmp_path, monkeypatch, requests, proof_tokens
+):
+    counters = [EngineObservation(l1_query_tokens=7, ttft_count=1)]
+    subjects = []
+
+    async def scrape(_):
+        return counters[-1]
+
+    async def prove(subject, *_, **__):
+        subjects.append(subject)
+        if len(subjects) == 1:
+            counters.append(EngineObservation(l1_query_tokens=7 + 100 * requests, ttft_count=1 + requests))
+            await asyncio.Event().wait()
+        return RIGHT
+
+    monkeypatch.setattr(Asker, "scrape", scrape)
+    monkeypatch.setattr(prover, "prove_stored_and_new_blocks", prove)
+    lab = Lab(tmp_path)
+    node = lab.node
+    node.plugins.driver = node.plugins.drivers.get
+    lab.watch.run_round(node.plan)
+    await until(lambda: subjects)
+
+    node.proofs = HitProofs(node.state_dir)
+    successor = HitProofWatch(node, mock_of(L3Control), lambda _: "", lab.healed.append, lambda _: "")
+    successor.run_round(node.plan)
+    await until(lambda: node.proofs.verdict_of(UNIT) is ProofVerdict.RIGHT)
+    lab.watch.cancel()
+
+    assert subjects[1].proof_tokens == proof_tokens
+    record = node.proofs.records[UNIT]
+    assert (record.was_open, record.counts_before_proof) == (True, None)
