@@ -10,6 +10,7 @@ the use of its channel must stay.
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import gc
 import json
@@ -63,9 +64,9 @@ def _listen(host: str, port: int) -> socket.socket:
             (host, port), family=family, backlog=4096, dualstack_ipv6=host == "::"
         )
     except OSError as error:
-        raise StartError(
-            f"cannot listen: {error.strerror}; check [gateway] host, port and door_port", 1
-        ) from None
+        # A taken port needs no advice here: the daemon names its holder and the remedy.
+        advice = "" if error.errno == errno.EADDRINUSE else "; check the addresses and ports of [gateway]"
+        raise StartError(f"cannot listen on port {port} of {host}: {error.strerror}{advice}", 1) from None
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     listener.setblocking(False)
     return listener

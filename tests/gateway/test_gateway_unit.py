@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import signal
 import socket
 
@@ -108,3 +109,27 @@ def test_with_a_bad_key_file_the_old_server_stays_and_a_start_fails_for_good(nod
     node.configure({"gateway": {"api_key_file": None}})
     kvtierctl(node, "apply", "--yes")
     wait_until(lambda: node.unit(GATEWAY).state == "ready", 60, "the gateway starts")
+
+
+def test_the_advice_for_a_taken_metrics_port_brings_the_gateway_back():
+    """Two gateways on one machine that plan at once choose the same default."""
+
+    def is_ready():
+        return node.unit("gateway-main").state == "ready"
+
+    node = GatewayNode(count=1)
+    node.configure({"gateway": {"metrics_port": None}})
+    with node:
+        options = json.loads((node.directory / "state/gateway/smg.json").read_text())["options"]
+        port = options["prometheus_port"]
+        kvtierctl(node, "stop", "gateway")
+        with socket.create_server(("127.0.0.1", port)):
+            node.kvtierctl("start", "gateway", "--wait", "0")
+            wait_until(lambda: f"port {port} is held" in str(node.status().problems), 60, node.describe)
+            assert "run kvtierctl apply" in str(node.status().problems)
+
+            kvtierctl(node, "apply")
+            wait_until(is_ready, 60, node.describe)
+
+            node.configure({"gateway": {"metrics_port": port}})
+            assert "[gateway] metrics_port" in node.kvtierctl("apply").stderr

@@ -24,6 +24,10 @@ from kvtierd.units import procfs
 from kvtierd.units.ownership.processes import root_pid, unit_processes
 
 CONTAINER_CLIENTS = frozenset({b"docker", b"docker-compose", b"podman", b"nerdctl", b"ctr", b"isula"})
+# Only the planner knows which of a unit's ports come from which setting, and some have none.
+_REMEDY = (
+    "end that process, or run kvtierctl apply, which moves a default port and names the setting of any other"
+)
 
 RunningUnits = Sequence[tuple[UnitSpec, int]]  # each with its main process
 
@@ -120,9 +124,7 @@ def _describe_foreign_listener(
             continue  # it may be the unit's own, or it was closed meanwhile
         else:
             who = f"a process of uid {listener.uid} that kvtierd cannot see"
-        return (
-            f"port {listener.port} is held by {who}: end that process, or choose another port in the settings"
-        )
+        return f"port {listener.port} is held by {who}: {_REMEDY}"
     return None
 
 
