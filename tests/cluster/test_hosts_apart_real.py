@@ -91,7 +91,7 @@ def test_a_dead_host_that_is_out_raises_no_alarm_until_a_model_has_no_engine(lab
     if lab.master() != "a":
         kvtierctl(lab[lab.master()], "switchover", "a")
     lab["c"].kill_host()
-    wait_for_codes(lab["b"], {("c", "cluster.no-answer"), ("a", "cluster.voter-unreachable")})
+    wait_for_codes(lab["b"], {("c", "cluster.no-answer"), ("c", "cluster.voter-unreachable")})
     assert lab["b"].kvtierctl("peers").returncode == 1
     assert "not among the peers" in lab["b"].kvtierctl("maintenance", "begin", "nobody").stderr
 
@@ -114,4 +114,4 @@ def test_a_dead_host_that_is_out_raises_no_alarm_until_a_model_has_no_engine(lab
     kvtierctl(lab["a"], "start", "coder", "--wait")
 
     kvtierctl(lab["a"], "maintenance", "end", "c")
-    wait_for_codes(lab["b"], {("c", "cluster.no-answer"), (master, "cluster.voter-unreachable")})
+    wait_for_codes(lab["b"], {("c", "cluster.no-answer"), ("c", "cluster.voter-unreachable")})

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import dataclasses
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from kvtierd import __version__
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
 from kvtierd.base.messages import from_message, to_message
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job
+from kvtierd.cluster.membership import MASTER_SILENT, VOTER_UNREACHABLE
 from kvtierd.cluster.peers.limits import MAX_MESSAGE_BYTES, MAX_PROBLEMS, fit
 from kvtierd.cluster.peers.wire import encode
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary, Traffic
@@ -18,6 +20,8 @@ from kvtierd.daemon.difference_watch import DifferenceWatch
 from kvtierd.daemon.engine_differences import engine_differences
 from kvtierd.daemon.report import problem_message
 from kvtierd.daemon.status import StatusCollector
+from kvtierd.gateway.membership import UNCONFIRMED
+from kvtierd.gateway.peer_doors import DOOR_CLOSED
 from kvtierd.observe.evictions import PoolEvictions, eviction_notes, pool_evictions
 from kvtierd.observe.snapshot import TIERS, TierWindow, sum_engines
 from kvtierd.plan.engines.replica_setup import HIDDEN_VALUE
@@ -36,6 +40,10 @@ MAX_SUMMARY_BYTES = MAX_MESSAGE_BYTES // 2  # the heartbeat that carries it need
 NO_ANSWER = ProblemKind("cluster.no-answer", "A node does not answer; only in `status --cluster`.")
 MORE_PROBLEMS = ProblemKind(
     "cluster.more-problems", "A node has more problems than `status --cluster` lists."
+)
+# The problems that say no more than that the node in their subject cannot be reached.
+_UNREACHED_CODES = frozenset(
+    kind.code for kind in (VOTER_UNREACHABLE, MASTER_SILENT, UNCONFIRMED, DOOR_CLOSED)
 )
 
 
@@ -222,6 +230,7 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary]) -> 
         cluster=peers.cluster, mode=peers.mode, master=peers.master, epoch=peers.epoch
     )
     answers: dict[str, NodeSummary] = {}  # in the order of the settings, so that the notes keep theirs
+    problems = _assign_problems(peers.peers, summaries)
     for peer in peers.peers:
         node = reply.nodes.add(
             name=peer.name,
@@ -236,10 +245,7 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary]) -> 
             node.engines_planned = summary.engines_planned
             node.pool_bytes = summary.pool_bytes
             node.planned_pool_bytes = summary.planned_pool_bytes
-            node.state = "problems" if summary.problems else "ok"
-            node.problem_records.extend(
-                map(problem_message, [from_message(Problem, each) for each in summary.problems])
-            )
+            node.state = "problems" if problems[peer.name] else "ok"
             node.notes.extend(summary.notes)
             node.stopped = summary.stopped
             answers[peer.name] = summary
@@ -253,6 +259,7 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary]) -> 
             message = peer.problem or f"no answer within {ASK_SECONDS:g} s"
             hint = "" if peer.stopped else "check that host, and systemctl status kvtierd there"
             node.problem_records.append(problem_message(NO_ANSWER(message, hint=hint, subject=peer.name)))
+        node.problem_records.extend(map(problem_message, problems[peer.name]))
         if peer.HasField("maintenance"):
             _show_maintenance(node, peer.maintenance, is_master=peer.name == peers.master)
         node.problems.extend(record.text for record in node.problem_records)
@@ -268,6 +275,27 @@ def cluster_message(peers: pb.PeersReply, summaries: dict[str, NodeSummary]) -> 
     reply.notes.extend(engine_differences({name: s for name, s in answers.items() if name in in_service}))
     reply.tiers.extend(_sum_tiers(summaries.values()))
     return reply
+
+
+def _assign_problems(
+    peers: Sequence[pb.Peer], summaries: Mapping[str, NodeSummary]
+) -> dict[str, list[Problem]]:
+    """Returns each node's problems. That others cannot reach a lost node is a problem of that node, and not theirs.
+
+    A node that was stopped or is out is not lost: what the others then report is what its absence costs.
+    """
+    silent = [peer for peer in peers if peer.name not in summaries]
+    lost = {peer.name for peer in silent if not peer.stopped and not peer.HasField("maintenance")}
+    problems: dict[str, list[Problem]] = {peer.name: [] for peer in peers}
+    for peer in peers:
+        for message in summaries.get(peer.name, NodeSummary()).problems:
+            problem = from_message(Problem, message)
+            if problem.code not in _UNREACHED_CODES or problem.subject not in lost:
+                problems[peer.name].append(problem)
+            elif all(known.code != problem.code for known in problems[problem.subject]):
+                # The node's own line says why it is silent, and what to do.
+                problems[problem.subject].append(dataclasses.replace(problem, cause="", hint=""))
+    return problems
 
 
 def _show_maintenance(node: pb.ClusterNode, maintenance: pb.HostMaintenance, *, is_master: bool) -> None:
