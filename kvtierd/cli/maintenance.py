@@ -16,6 +16,7 @@ from kvtierd.cli.common import (
     operator_name,
     print_json,
     print_text,
+    warn,
 )
 from kvtierd.cli.completion import node_names
 from kvtierd.cli.interruption import set_interrupt_notice
@@ -41,7 +42,8 @@ def begin(
 
     A model without an engine and a cluster without a master stay problems.
 
-    JSON: node, is_out, was_out, is_master, not_told (the peers that have not confirmed it).
+    JSON: node, is_out, was_out, is_master, not_told (the peers that have not confirmed it), sole_models (those that
+    no host in service can serve without it, of which it warns).
     """
     with connect(settings, socket) as client:
         set_interrupt_notice("the mark may have changed", "kvtierctl status --cluster shows who is out")
@@ -71,6 +73,11 @@ def _name_operator() -> str:
 
 
 def _print_reply(reply: pb.MaintenanceReply, as_json: bool) -> None:
+    if reply.sole_models:
+        warn(
+            f"without {reply.node}, no host in service serves {join_names(reply.sole_models)};"
+            " start an engine on another host before you stop this one"
+        )
     if as_json:
         print_json(message_dict(reply))
         return

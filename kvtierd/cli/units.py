@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -163,6 +164,8 @@ def stop(
 ) -> None:
     """Stop units in the order given. They stay stopped until they are started again or the host reboots.
 
+    In a cluster it warns if that takes a model's last engine, and so does drain.
+
     JSON: as start; with several units or --all a list of them.
     """
     _require_either_unit_or_all(unit, all_units=all_units)
@@ -175,14 +178,18 @@ def stop(
             units = []
             for number, unit_id in enumerate(ids):
                 _set_stop_interrupt_notice(ids[number:])
-                units.append(client.control_unit(unit_id, "ACTION_STOP", wait).unit)
+                reply = client.control_unit(unit_id, "ACTION_STOP", wait)
+                _warn_of_unserved(reply.sole_models, unit_id)
+                units.append(reply.unit)
             units = _refetch_units(client, units)
         else:
             _wait_for_first_plan(client, wait)  # waits until the daemon knows its units
             set_interrupt_notice(
                 "the stops that have begun go on, and the other units keep running", "kvtierctl stop --all"
             )
-            units = list(client.stop_all(wait).units)
+            stopped = client.stop_all(wait)
+            _warn_of_unserved(stopped.sole_models, "--all")
+            units = list(stopped.units)
     _print_and_check_units(units, as_json, wanted={"stopped", "failed"} if all_units or wait > 0 else set())
 
 
@@ -216,6 +223,7 @@ def drain(
             f"kvtierctl drain {unit}",
         )
         reply = client.control_unit(unit, "ACTION_DRAIN", deadline)
+    _warn_of_unserved(reply.sole_models, unit)
     if as_json:
         print_json({**message_dict(reply.unit), "note": reply.note})
     else:
@@ -223,6 +231,12 @@ def drain(
         _print_unit_state(reply.unit)
     if reply.unit.state != "stopped":
         raise typer.Exit(1)
+
+
+def _warn_of_unserved(models: Sequence[str], start_arguments: str) -> None:
+    if models:
+        remedy = with_advised_node(f"kvtierctl start {start_arguments} brings it back")
+        final_warnings.add(f"no host in service serves {join_names(models)} any more; {remedy}")
 
 
 def _require_either_unit_or_all(unit: str, *, all_units: bool) -> None:
@@ -394,6 +408,7 @@ def _control_unit(
             _set_stop_interrupt_notice([unit])
         reply = client.control_unit(unit, f"ACTION_{action.upper()}", wait, follows_starts=follows_starts)
     final_warnings.update(filter(None, [with_advised_node(reply.note)]))
+    _warn_of_unserved(reply.sole_models, unit)
     wanted = {"stopped"} if action == "stop" else {"ready"}
     _print_and_check_units([reply.unit], as_json, wanted=wanted if wait > 0 else set(), as_list=False)
 

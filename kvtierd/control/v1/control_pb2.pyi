@@ -214,18 +214,20 @@ class MaintenanceRequest(_message.Message):
     def __init__(self, node: _Optional[str] = ..., is_out: _Optional[bool] = ..., by: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class MaintenanceReply(_message.Message):
-    __slots__ = ("node", "is_out", "was_out", "is_master", "not_told")
+    __slots__ = ("node", "is_out", "was_out", "is_master", "not_told", "sole_models")
     NODE_FIELD_NUMBER: _ClassVar[int]
     IS_OUT_FIELD_NUMBER: _ClassVar[int]
     WAS_OUT_FIELD_NUMBER: _ClassVar[int]
     IS_MASTER_FIELD_NUMBER: _ClassVar[int]
     NOT_TOLD_FIELD_NUMBER: _ClassVar[int]
+    SOLE_MODELS_FIELD_NUMBER: _ClassVar[int]
     node: str
     is_out: bool
     was_out: bool
     is_master: bool
     not_told: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, node: _Optional[str] = ..., is_out: _Optional[bool] = ..., was_out: _Optional[bool] = ..., is_master: _Optional[bool] = ..., not_told: _Optional[_Iterable[str]] = ...) -> None: ...
+    sole_models: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, node: _Optional[str] = ..., is_out: _Optional[bool] = ..., was_out: _Optional[bool] = ..., is_master: _Optional[bool] = ..., not_told: _Optional[_Iterable[str]] = ..., sole_models: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PeersReply(_message.Message):
     __slots__ = ("cluster", "mode", "role", "epoch", "master", "since", "why", "view_age_seconds", "lease_left_seconds", "paused", "peers", "problems")
@@ -1273,14 +1275,16 @@ class ControlUnitRequest(_message.Message):
     def __init__(self, unit: _Optional[str] = ..., action: _Optional[_Union[ControlUnitRequest.Action, str]] = ..., wait_seconds: _Optional[float] = ..., force: _Optional[bool] = ..., now: _Optional[bool] = ..., ignore_halt: _Optional[bool] = ..., follows_starts: _Optional[bool] = ...) -> None: ...
 
 class ControlUnitReply(_message.Message):
-    __slots__ = ("unit", "note", "loss_note")
+    __slots__ = ("unit", "note", "loss_note", "sole_models")
     UNIT_FIELD_NUMBER: _ClassVar[int]
     NOTE_FIELD_NUMBER: _ClassVar[int]
     LOSS_NOTE_FIELD_NUMBER: _ClassVar[int]
+    SOLE_MODELS_FIELD_NUMBER: _ClassVar[int]
     unit: Unit
     note: str
     loss_note: str
-    def __init__(self, unit: _Optional[_Union[Unit, _Mapping]] = ..., note: _Optional[str] = ..., loss_note: _Optional[str] = ...) -> None: ...
+    sole_models: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, unit: _Optional[_Union[Unit, _Mapping]] = ..., note: _Optional[str] = ..., loss_note: _Optional[str] = ..., sole_models: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class StopAllRequest(_message.Message):
     __slots__ = ("wait_seconds",)
@@ -1289,10 +1293,12 @@ class StopAllRequest(_message.Message):
     def __init__(self, wait_seconds: _Optional[float] = ...) -> None: ...
 
 class StopAllReply(_message.Message):
-    __slots__ = ("units",)
+    __slots__ = ("units", "sole_models")
     UNITS_FIELD_NUMBER: _ClassVar[int]
+    SOLE_MODELS_FIELD_NUMBER: _ClassVar[int]
     units: _containers.RepeatedCompositeFieldContainer[Unit]
-    def __init__(self, units: _Optional[_Iterable[_Union[Unit, _Mapping]]] = ...) -> None: ...
+    sole_models: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, units: _Optional[_Iterable[_Union[Unit, _Mapping]]] = ..., sole_models: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class PurgeRequest(_message.Message):
     __slots__ = ()

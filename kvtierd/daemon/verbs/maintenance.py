@@ -27,6 +27,7 @@ from kvtierd.cluster.peers.marks import (
 )
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.daemon.sole_models import find_sole_models
 from kvtierd.errors import ClusterError
 from kvtierd.gateway.local import LocalGateway
 from kvtierd.gateway.workers import WorkerReport
@@ -93,6 +94,7 @@ class MaintenanceVerbs:
             was_out=was_out,
             is_master=membership.master == name,
             not_told=[peer for peer in membership.network.links if peer not in told],
+            sole_models=find_sole_models(membership, name) if is_out else (),
         )
 
     async def run_round(self) -> None:

@@ -17,6 +17,7 @@ from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.operations import UnitOperations
 from kvtierd.daemon.report import status_message, unit_message
+from kvtierd.daemon.sole_models import find_sole_models
 from kvtierd.daemon.status import StatusCollector
 from kvtierd.engines.l3 import L3Control
 from kvtierd.engines.pool_wait import PROBLEM_SOURCE as WITHOUT_POOL
@@ -194,16 +195,23 @@ class NodeVerbs:
         if action not in _ACTIONS:
             raise KvtierError("the request names no action", code="control.bad-request")
         limit = WaitLimit(wait_seconds, follows_starts)
+        is_stop = action == pb.ControlUnitRequest.ACTION_STOP
+        sole_models = self._find_sole_models(self._node.resolve_unit_id(unit)) if is_stop else []
         answer = await self._act_and_wait(
             unit, _ACTIONS[action], limit, now=now or force, ignore_halt=ignore_halt or force
         )
-        if action == pb.ControlUnitRequest.ACTION_STOP:
-            return pb.ControlUnitReply(unit=answer)
+        if is_stop:
+            return pb.ControlUnitReply(unit=answer, sole_models=sole_models)
         await self._status.settings_watch.refresh()  # an operator may believe that a start reads them
         restarts_meta = action == pb.ControlUnitRequest.ACTION_RESTART and answer.id == META_ID
         loss_note = self._lost_blocks_note() if restarts_meta else ""
         note = "; ".join(filter(None, (self._status.settings_watch.note, loss_note)))
         return pb.ControlUnitReply(unit=answer, note=note, loss_note=loss_note)
+
+    def _find_sole_models(self, unit_id: str | None = None) -> list[str]:
+        """Call it before the stop, while the engines still serve."""
+        membership = self._node.membership
+        return find_sole_models(membership, membership.name, unit_id)
 
     def _lost_blocks_note(self) -> str:
         """Returns a note if a restart of the MetaService empties the pool, else ""."""
@@ -318,6 +326,7 @@ class NodeVerbs:
         """Waits until an engine has no requests, up to the deadline, then stops it; says what was cut off."""
         node = self._node
         unit_id = node.resolve_unit_id(unit)
+        sole_models = self._find_sole_models(unit_id)
         # The stop is inside the block, or the drained engine would get new requests before it stops.
         with self._gateway.withdraw_temporarily(unit_id):
             outcome = await self._operations.drain(unit_id, deadline_seconds)
@@ -328,15 +337,17 @@ class NodeVerbs:
                 unit=unit_id,
             )
             stopped = await self._act_and_wait(unit_id, _UnitAction.STOP, WaitLimit(STOP_WAIT_SECONDS))
-        return pb.ControlUnitReply(unit=stopped, note=outcome.describe())
+        return pb.ControlUnitReply(unit=stopped, note=outcome.describe(), sole_models=sole_models)
 
     @verb("StopAll")
     async def stop_all(self, wait_seconds: float) -> pb.StopAllReply:
         """Stops all units in order, waits up to ``wait_seconds``, and returns their states."""
+        sole_models = self._find_sole_models()
         await self._operations.stop_all(wait_seconds)
         # ``STOP_ORDER`` lists every ``UnitKind``.
         views = sorted(self._node.supervisor.views(), key=lambda view: STOP_ORDER.index(view.kind))
-        return pb.StopAllReply(units=[unit_message(view, self._node.missing_l3_note(view)) for view in views])
+        units = [unit_message(view, self._node.missing_l3_note(view)) for view in views]
+        return pb.StopAllReply(units=units, sole_models=sole_models)
 
     @verb("Purge")
     async def purge(self) -> pb.PurgeReply:
