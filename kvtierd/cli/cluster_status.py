@@ -10,7 +10,8 @@ import typer
 
 from kvtierd.base.clock import UNCONFIRMED_SECONDS
 from kvtierd.base.wording import join_names
-from kvtierd.cli.common import connect, print_json
+from kvtierd.cli.cluster_view import connect_to_cluster
+from kvtierd.cli.common import print_json
 from kvtierd.cli.problem_text import deduplicate_causes
 from kvtierd.control.messages import message_dict
 from kvtierd.quantities import format_duration, format_size
@@ -25,12 +26,14 @@ WATCH_SECONDS = 3.0  # each refresh calls every node
 _STYLES = {"ok": "green", "stopped": "yellow", "maintenance": "yellow"}
 
 
-def show_cluster_status(settings: Path | None, socket: Path | None, *, watch: bool, as_json: bool) -> None:
+def show_cluster_status(
+    settings: Path | None, socket: Path | None, ca: Path | None, *, watch: bool, as_json: bool
+) -> None:
     """Prints the status of all nodes, and exits with 1 unless every node is known to be healthy.
 
     With ``watch`` and without ``as_json``, refreshes the status until Ctrl-C.
     """
-    with connect(settings, socket) as client:
+    with connect_to_cluster(settings, socket, ca) as client:
         if watch and not as_json:
             from kvtierd.cli.console import refresh_until_interrupted
 

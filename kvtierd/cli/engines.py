@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvtierd.cli.cluster_view import OptionalCaOption, connect_to_cluster
 from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
     SocketOption,
-    connect,
     print_json,
     warn_of_ignored,
 )
@@ -31,6 +31,7 @@ def engines(
     context: typer.Context,
     settings: SettingsOption = None,
     socket: SocketOption = None,
+    ca: OptionalCaOption = None,
     watch: Annotated[
         bool, typer.Option("--watch", "-w", help="Refresh every 3 seconds until Ctrl-C.")
     ] = False,
@@ -46,7 +47,7 @@ def engines(
     """
     if as_json:
         warn_of_ignored(context, "with --json", "watch")
-    with connect(settings, socket) as client:
+    with connect_to_cluster(settings, socket, ca) as client:
         if watch and not as_json:
             from kvtierd.cli.console import refresh_until_interrupted
 

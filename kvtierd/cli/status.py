@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvtierd.cli.cluster_status import show_cluster_status
+from kvtierd.cli.cluster_view import OptionalCaOption
 from kvtierd.cli.common import (
     JsonOption,
     SettingsOption,
@@ -36,7 +37,10 @@ def status(
         bool,
         typer.Option("--watch", "-w", help="Refresh until Ctrl-C: every second, or every 3 with --cluster."),
     ] = False,
-    cluster: Annotated[bool, typer.Option("--cluster", help="Show all nodes, one line each.")] = False,
+    cluster: Annotated[
+        bool, typer.Option("--cluster", help="Show all nodes, one line each; also from the CA's directory.")
+    ] = False,
+    ca: OptionalCaOption = None,
     in_full: Annotated[
         bool,
         typer.Option("--all", "-a", help="Show every unit, figure, gateway worker and client of the pool."),
@@ -83,8 +87,9 @@ def status(
     elif cluster:
         warn_of_ignored(context, "with --cluster; --json lists all nodes", "in_full")
     if cluster:
-        show_cluster_status(settings, socket, watch=watch, as_json=as_json)
+        show_cluster_status(settings, socket, ca, watch=watch, as_json=as_json)
         return
+    warn_of_ignored(context, "without --cluster", "ca")
 
     def show_stored(stored: StoredNode) -> None:
         if node is None and not as_json:

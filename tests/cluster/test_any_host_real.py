@@ -1,6 +1,6 @@
 """Any host from any host: ``--node``, ``switchover`` and ``engines`` on three nodes with TLS, and a witness.
 
-The tests share one cluster, and the last one kills a host.
+The tests share one cluster, and the last two kill a host each.
 """
 
 import json
@@ -53,6 +53,38 @@ def test_every_node_is_shown_from_any(lab):
     assert "a witness" in run(lab["d"], "engines")
 
 
+def ask_from_ca(lab, command):
+    """Returns each node's row, by name."""
+    done = lab.run_in_ca_directory(*command.split(), "--json")
+    assert done.stderr == ""
+    return {node["name"]: node for node in json.loads(done.stdout)["nodes"]}
+
+
+def test_the_cluster_is_shown_in_the_cas_directory(lab):
+    assert ask_from_ca(lab, "status --cluster")["c"]["engines_ready"] == 1
+    assert [engine["state"] for engine in ask_from_ca(lab, "engines")["b"]["engines"]] == ["ready"]
+    assert "engines: 3 of 3 ready" in lab.run_in_ca_directory("status", "--cluster").stdout
+    assert "a *" in run(lab["b"], f"engines --ca {lab.memory / 'ca'}"), (
+        "the first node is asked, not b's daemon"
+    )
+
+
+def test_whoever_takes_the_last_engine_of_a_model_is_warned(lab):
+    a = lab["a"]
+    warning = "no host in service serves"
+    assert warning not in run(a, "maintenance begin b")
+    assert warning not in run(a, "maintenance begin c")
+    assert warning in run(a, "maintenance begin a")
+    run(a, "maintenance end a")
+    assert warning not in run(a, "stop ref --node c")
+    assert f"{warning} " in (output := run(lab["b"], "stop ref --node a"))
+    assert "kvtierctl start --node a ref brings it back" in output
+    for name in "bc":
+        run(a, f"maintenance end {name}")
+    for name in "ac":
+        run(a, f"start ref --node {name} --wait")
+
+
 def test_mistakes_are_named(lab):
     assert error_code(lab["b"], "stop ref --node z") == "cluster.no-such-node"
     assert error_code(lab["b"], "stop ref --node d") == "cluster.witness"
@@ -98,3 +130,19 @@ def test_a_lost_host_is_named_and_its_engine_is_not_counted(lab):
     wait_until(is_out, 60, lab.told, 0.3)
     assert "joining" not in seen
     wait_until(lambda: routed(b) == 2, 30, lab.told)
+
+
+def test_a_lost_voter_with_the_gateway_is_the_only_node_with_problems(lab):
+    run(lab["b"], "maintenance begin c")
+    run(lab["b"], "switchover b", [0, 1])
+    lab["a"].kill_host()
+    expected = {"cluster.no-answer", "cluster.voter-unreachable", "gateway.unconfirmed"}
+
+    def list_codes():
+        nodes = ask_from_ca(lab, "status --cluster")
+        return {name: {record["code"] for record in node["problem_records"]} for name, node in nodes.items()}
+
+    wait_until(lambda: list_codes() == {"a": expected, "b": set(), "c": set(), "d": set()}, 90, list_codes, 2)
+    done = lab.run_in_ca_directory("status", "--cluster")
+    assert done.returncode == 1
+    assert "see above" not in done.stdout

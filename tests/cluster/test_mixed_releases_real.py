@@ -46,6 +46,21 @@ def test_the_previous_release_shares_the_pool_and_its_upgrade_restarts_nothing(m
         assert "full restart" not in str([node.status().notes for node in lab.nodes.values()])
 
 
+def test_only_an_upgraded_node_shows_the_cluster_in_the_cas_directory(tmp_path):
+    def ask(*command):
+        return json.loads(lab.run_in_ca_directory(*command, "--json").stdout)
+
+    with MixedCluster(tmp_path, tls=True) as lab:
+        lab.run_release("a", PREVIOUS_RELEASE)
+        error = ask("engines")["error"]
+        assert (error["code"], error["why"]) == ("control.unsupported", "its kvtierd is older than 0.8.0")
+
+        lab.run_release("b", "checkout")
+        lab.wait_well()
+        nodes = ask("status", "--cluster")["nodes"]
+        assert [(node["this_node"], node["engines_ready"]) for node in nodes] == [(False, 1), (True, 1)]
+
+
 def test_three_nodes_are_upgraded_under_traffic_with_no_failed_request_and_no_restart(tmp_path):
     with MixedCluster(tmp_path, {"gateway": {"nodes": ["a"]}}, count=3, mode=LEASE) as lab:
         for name, node in lab.nodes.items():

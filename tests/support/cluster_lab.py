@@ -29,7 +29,7 @@ from kvtierd.node.planning.inputs import emulator_cache_directory
 from kvtierd.plan.units import LEASE_FILE
 from kvtierd.tools.load.stream import Completion, complete
 from kvtierd.units.guard_file import read_deadline
-from tests.support.nodes import RealNode, SettingsData, gateway_ports, is_failing, timeout_ignored
+from tests.support.nodes import RealNode, SettingsData, gateway_ports, is_failing, timeout_ignored, to_toml
 from tests.support.waiting import wait_until
 
 NAMES = ("a", "b", "c", "d", "e", "f")
@@ -187,6 +187,15 @@ class Cluster:
                 "key": node.directory / "node.key",
             }
             node.configure({"cluster": {"insecure": None, "tls": files}})
+
+    def run_in_ca_directory(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        """Runs kvtierctl as on an operator's machine, which has the CA and the cluster's settings, but no daemon."""
+        directory = self.memory / "ca"
+        settings = {"cluster": self["a"].read_settings()["cluster"], "pool": {"dram": "64MiB"}}
+        settings["paths"] = {"runtime": directory / "no-daemon"}
+        (directory / "kvtierd.toml").write_text(to_toml(settings))
+        argv = [sys.executable, "-m", "kvtierd.cli", "--settings", "kvtierd.toml", *arguments]
+        return subprocess.run(argv, cwd=directory, capture_output=True, text=True, timeout=120, check=False)
 
     def issue_certificate(self, node: ClusterNode) -> None:
         issued = self._authority.issue(node.name, "lab", [self.addresses[node.name]])

@@ -12,7 +12,7 @@ import grpc
 
 from kvtierd.cli.common import settings_path
 from kvtierd.cluster.certificates.authority import CA_CERTIFICATE, CertificateAuthority
-from kvtierd.cluster.peers.link import body_of, describe_failed_revision_call
+from kvtierd.cluster.peers.link import append_piece, body_of, describe_failed_revision_call
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.cluster.v1 import peers_pb2_grpc
 from kvtierd.endpoint.peers.names import certificate_names
@@ -55,11 +55,12 @@ class ClusterNodes:
     def __init__(self, cluster: ClusterSettings, ca: Path, file: Path) -> None:
         if not cluster.peers or cluster.insecure:
             raise UsageError(
-                f"{file} describes no cluster with TLS, and only its CA can sign a revision",
-                hint="run it in the CA's directory; without a CA, edit the file and run kvtierctl apply on each host",
+                f"{file} describes no cluster with TLS, and only its CA can sign a revision or call its nodes",
+                hint="run it in the CA's directory; without a CA, use kvtierctl status and apply on each host",
             )
         self.silent: dict[str, ClusterError] = {}
         self.name = cluster.name
+        self._spokesman: str | None = None  # the node that has last answered for the whole cluster
         self._ca_file = ca / CA_CERTIFICATE
         self._authority = CertificateAuthority.load(ca)
         own = self._authority.issue_to_operator(cluster.name)
@@ -122,6 +123,48 @@ class ClusterNodes:
 
     def ask_histories(self) -> dict[str, History]:
         return self._call(self._channels, "RevisionHistory", HistoryQuery(), History)
+
+    def ask_about_cluster(self, rpc: str, seconds: float) -> bytes:
+        """Has the first node that can answer a control call without arguments, and returns the serialized reply.
+
+        Raises ``ClusterError`` if none can.
+        """
+        if self._spokesman is not None:
+            # So that a refresh does not wait for the silent nodes again. If this one has gone, another is found.
+            with contextlib.suppress(ClusterError):
+                return self._forward_to(self._spokesman, rpc, seconds)
+        errors = []
+        for name in self.ask_progress(self._channels):
+            try:
+                reply = self._forward_to(name, rpc, seconds)
+            except ClusterError as error:
+                errors.append(error)
+            else:
+                self._spokesman = name
+                return reply
+        raise errors[0]
+
+    def _forward_to(self, name: str, rpc: str, seconds: float) -> bytes:
+        """Returns the reply of a node that has admitted this machine before. Raises ``ClusterError``."""
+        stub = peers_pb2_grpc.PeersStub(self._channels[name])  # type: ignore[no-untyped-call]
+        reply = bytearray()
+        try:
+            for piece in stub.Forward(pb.PeerForwardRequest(cluster=self.name, rpc=rpc), timeout=seconds):
+                if failure := append_piece(reply, piece):
+                    raise failure
+        except grpc.RpcError as error:
+            if error.code() == grpc.StatusCode.PERMISSION_DENIED:
+                raise ClusterError(
+                    f"{name} shows the cluster only to its own kvtierctl",
+                    why="its kvtierd is older than 0.8.0",
+                    hint="run the command on a node, or upgrade one",
+                    code="control.unsupported",
+                ) from None
+            cause = describe_failed_revision_call(name, error, seconds)
+            raise ClusterError(
+                f"{name} has not answered", why=cause.message, hint="try again", code=cause.stable_code
+            ) from None
+        return bytes(reply)
 
     def fetch(self, number: int) -> ClusterRevision | None:
         """Returns the revision with this number from the first node that keeps it."""

@@ -363,11 +363,8 @@ class PeerLink:
         reply = bytearray()
         try:
             async for piece in stream:
-                if piece.code:
-                    return _error_from_reply(piece)
-                reply += piece.data
-                if len(reply) > MAX_REPLY_BYTES:
-                    raise malformed_error(f"a reply of more than {MAX_REPLY_BYTES} bytes")
+                if failure := append_piece(reply, piece):
+                    return failure
         except grpc.aio.AioRpcError as error:
             raise self._record_failure("Forward", error, timeout_seconds) from None
         except asyncio.CancelledError:
@@ -604,6 +601,16 @@ def body_of(reply: pb.RevisionReply) -> bytes:
     if reply.code:
         raise _error_from_reply(reply)
     return reply.body
+
+
+def append_piece(reply: bytearray, piece: pb.PeerForwardPiece) -> ClusterError | None:
+    """Adds a piece to a forwarded call's reply, or returns the error that it carries. Raises ``cluster.malformed``."""
+    if piece.code:
+        return _error_from_reply(piece)
+    reply += piece.data
+    if len(reply) > MAX_REPLY_BYTES:
+        raise malformed_error(f"a reply of more than {MAX_REPLY_BYTES} bytes")
+    return None
 
 
 def describe_failed_revision_call(peer: str, error: Any, timeout_seconds: float) -> ClusterError:

@@ -96,7 +96,10 @@ class RevisionHandlers:
 
 @dataclasses.dataclass(slots=True)
 class RpcHandlers:
-    """The callbacks behind the RPCs. An RPC whose handler is ``None`` in this mode is refused."""
+    """The callbacks behind the RPCs. An RPC whose handler is ``None`` in this mode is refused.
+
+    ``forward`` gets the peer, or ``None`` for kvtierctl.
+    """
 
     facts: Callable[[], NodeFacts] = lambda: NodeFacts("")
     elect: Callable[[AnyMessage], Awaitable[Sequence[AnyMessage]]] | None = None
@@ -105,7 +108,7 @@ class RpcHandlers:
     switchover_step: Callable[[str, int, str, str], Awaitable[None]] | None = None
     events: Callable[[], Sequence[Event]] = tuple
     logs: ReadLogs | None = None
-    forward: Callable[[str, ForwardedCall], Awaitable[bytes]] | None = None
+    forward: Callable[[str | None, ForwardedCall], Awaitable[bytes]] | None = None
     summary: Callable[[], pb.NodeSummary | None] = lambda: None
     change_holders: Callable[[HolderChange], Awaitable[tuple[str, int]]] | None = None
     report_workers: Callable[[str, pb.ReportWorkersRequest], Awaitable[pb.ReportWorkersReply]] | None = None
@@ -357,9 +360,16 @@ class PeerServer(peers_pb2_grpc.PeersServicer):
 
     async def Forward(self, request: pb.PeerForwardRequest, context: Context) -> None:  # noqa: N802
         """Runs a control call for the caller and streams the reply; an error is sent as the only message."""
-        peer = await self._admit_master(context, request.sender, request.cluster)
+        if request.sender:
+            peer = await self._admit_master(context, request.sender, request.cluster)
+        else:
+            peer = None
+            await self._admit_operator(context)
         if self._handlers.forward is None:
-            await self._refuse_call(context, peer, "no-forwarding", "this node takes no commands from peers")
+            caller = peer or _strip_port(context.peer())
+            await self._refuse_call(
+                context, caller, "no-forwarding", "this node takes no commands from peers"
+            )
         call = decode(ForwardedCall, request)
         try:
             reply = await self._handlers.forward(peer, call)

@@ -25,6 +25,8 @@ log = structlog.get_logger(__name__)
 QUESTIONS = frozenset({"Status", "Why", "Engines", "PromptCounts"})
 UNIT_ORDERS = frozenset({"ControlUnit", "StopAll"})
 ORDERS = UNIT_ORDERS | {"Switchover"}
+# All that kvtierctl may call from the CA's directory. Each asks every node, so no peer may.
+CLUSTER_QUESTIONS = frozenset({"ClusterStatus", "ClusterEngines"})
 
 MAX_CALLS = 32  # questions, and as many orders, that a node serves for its peers at once
 MAX_TIMEOUT_SECONDS = LONGEST_WAIT_SECONDS + 2 * FIELD_LIMITS["wait_seconds"]
@@ -52,7 +54,7 @@ def find_link(node: Node, name: str) -> PeerLink:
 class ForwardingVerbs:
     """Forwards control calls, and answers forwarded ones.
 
-    ``local_handlers`` are the verbs that act on this node. None of them forwards, so a call makes one hop at most.
+    ``local_handlers`` are the verbs that act on this node. A peer's call makes one hop at most.
     """
 
     def __init__(self, node: Node, local_handlers: Mapping[str, Handler]) -> None:
@@ -70,7 +72,7 @@ class ForwardingVerbs:
         self, *, node: str, rpc: str, request: bytes, timeout_seconds: float, user: str, command_id: str
     ) -> pb.ForwardReply:
         """Makes a call on the named node, which may be this one. Raises ``ClusterError`` if it cannot be asked."""
-        parsed = _parse_allowed_request(rpc, request)
+        parsed = _parse_allowed_request(rpc, request, QUESTIONS | ORDERS)
         if node in {self._node.name, self._node.membership.name}:
             reply = await call_handler(self._local_handlers[rpc], parsed)
             return pb.ForwardReply(reply=reply.SerializeToString())
@@ -125,9 +127,13 @@ class ForwardingVerbs:
 
     # -- for peers
 
-    async def answer_peer(self, sender: str, call: ForwardedCall) -> bytes:
-        """Runs a peer's call, and returns the serialized reply. Raises ``KvtierError``. Both are masked."""
-        request = _parse_allowed_request(call.rpc, call.request)
+    async def answer_peer(self, sender: str | None, call: ForwardedCall) -> bytes:
+        """Runs a peer's call, and returns the serialized reply. Raises ``KvtierError``. Both are masked.
+
+        ``sender`` is ``None`` for kvtierctl in the CA's directory.
+        """
+        allowed = CLUSTER_QUESTIONS if sender is None else QUESTIONS | ORDERS
+        request = _parse_allowed_request(call.rpc, call.request, allowed)
         if call.rpc in UNIT_ORDERS:
             self._check_takes_unit_orders()
         kind = "orders" if call.rpc in ORDERS else "questions"
@@ -141,7 +147,7 @@ class ForwardingVerbs:
         secrets = self._secrets()
         self._open_calls[kind] += 1
         try:
-            if call.rpc in ORDERS:
+            if sender is not None and call.rpc in ORDERS:
                 self._record_order(sender, call, request)
             reply = await call_handler(self._local_handlers[call.rpc], request)
             # A copy, since a handler may keep its reply.
@@ -203,9 +209,9 @@ class ForwardingVerbs:
         return {secret for unit in units for secret in secrets_of(self._node, unit.id)}
 
 
-def _parse_allowed_request(rpc: str, request: bytes) -> Any:
-    """Returns the request of a call that may be forwarded. Raises ``ClusterError`` for any other."""
-    if rpc not in QUESTIONS | ORDERS:
+def _parse_allowed_request(rpc: str, request: bytes, allowed: frozenset[str]) -> Any:
+    """Returns the request of one of the allowed calls. Raises ``ClusterError`` for any other."""
+    if rpc not in allowed:
         raise ClusterError(
             f"{rpc[:64]!r} cannot be called from another node",
             hint="run the command on that node",

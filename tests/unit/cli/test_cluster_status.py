@@ -8,6 +8,7 @@ import pytest
 from kvtierd.cli import cluster, cluster_status, main
 from kvtierd.cluster.v1.peers_pb2 import NodeSummary
 from kvtierd.control.client import ControlClient
+from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.verbs.cluster_status import cluster_message
 from tests.support.cluster_samples import cluster_samples, healthy_peers, healthy_summaries
 from tests.support.mocks import mock_of
@@ -21,7 +22,7 @@ def run(capsys, monkeypatch):
         connect = mock.MagicMock()
         client = connect().__enter__.return_value = mock_of(ControlClient)
         client.cluster_status.return_value = cluster_message(peers, summaries)
-        monkeypatch.setattr(cluster_status, "connect", connect)
+        monkeypatch.setattr(cluster_status, "connect_to_cluster", connect)
         with pytest.raises(SystemExit) as ended:
             main(["status", "--cluster", *options])
         return ended.value.code or 0, [
@@ -70,6 +71,40 @@ def test_a_silent_node_is_not_healthy(run):
     assert [(each["code"], each["subject"]) for each in silent["problem_records"]] == [
         ("cluster.no-answer", "n3")
     ]
+
+
+@pytest.mark.parametrize(
+    ("absence", "states"),
+    [
+        ({}, ["ok", "problems", "no-answer"]),
+        ({"stopped": True}, ["problems", "problems", "no-answer"]),
+        ({"maintenance": {"text": "it is out"}}, ["problems", "problems", "maintenance"]),
+    ],
+)
+def test_that_a_lost_node_cannot_be_reached_is_its_own_problem(run, absence, states):
+    cause = "nothing listens there: kvtierd does not run"
+    peers, summaries = healthy_peers(), healthy_summaries()
+    peers.peers[2].MergeFrom(pb.Peer(problem=cause, **absence))
+    del summaries["n3"]
+    unconfirmed = {"code": "gateway.unconfirmed", "message": "its gateway is silent", "cause": cause}
+    for summary in summaries.values():
+        summary.problems.add(**unconfirmed, subject="n3")
+    summaries["n1"].problems.add(
+        code="cluster.voter-unreachable", message="no vote", cause=cause, subject="n3"
+    )
+    summaries["n2"].problems.add(code="gateway.unconfirmed", message="n1 answers others", subject="n1")
+
+    code, lines = run(peers, summaries)
+
+    assert code == 1
+    assert [node.state for node in cluster_message(peers, summaries).nodes] == states
+    if not absence:
+        assert [line for line in lines if line.startswith("!")] == [
+            "! n2: n1 answers others",
+            f"! n3: {cause}; check that host, and systemctl status kvtierd there",
+            "! n3: its gateway is silent",
+            "! n3: no vote",
+        ]
 
 
 @pytest.mark.parametrize(

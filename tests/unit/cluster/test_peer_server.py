@@ -837,3 +837,11 @@ async def test_waiting_calls_leave_the_link_free_and_end_with_their_caller(tmp_p
         with raises_code(ClusterError, "cluster.unreachable"):
             await link.forward(order, 0.05, waits=False)
         assert not link.problem
+
+
+@pytest.mark.parametrize("served", ["plain", "secure"])
+async def test_a_node_cannot_pose_as_the_cas_directory(served, plain, secure):
+    served = {"plain": plain, "secure": secure}[served]
+    stream = served.caller("b").stub.Forward(pb.PeerForwardRequest(cluster=CLUSTER, rpc="ClusterStatus"))
+    assert await status_of(stream.read()) == DENIED
+    assert "not-the-operator" in str(served.refused)

@@ -39,7 +39,14 @@ def lab(tmp_path):
         raise KvtierError("it has failed", why=LINES[0], code="unit.failed")
 
     status = pb.StatusReply(units=[pb.Unit(reason=LINES[0], last_lines=LINES)])
-    lab.verbs = ForwardingVerbs(node, {"Status": lambda: status, "Why": why, "ControlUnit": control_unit})
+    cluster = pb.ClusterStatusReply(nodes=[pb.ClusterNode(notes=LINES[:1])])
+    handlers = {
+        "Status": lambda: status,
+        "ClusterStatus": lambda: cluster,
+        "Why": why,
+        "ControlUnit": control_unit,
+    }
+    lab.verbs = ForwardingVerbs(node, handlers)
     return lab
 
 
@@ -50,6 +57,14 @@ async def test_every_other_call_is_refused(lab):
             await lab.verbs.answer_peer("b", ForwardedCall(rpc, b""))
     with raises_code(KvtierError, "cluster.malformed"):
         await lab.verbs.answer_peer("b", ForwardedCall("ControlUnit", b"\xff"))
+
+
+async def test_the_cas_directory_may_only_ask_about_the_whole_cluster(lab):
+    reply = await lab.verbs.answer_peer(None, ForwardedCall("ClusterStatus", b""))
+    assert pb.ClusterStatusReply.FromString(reply).nodes[0].notes == ["started with ***"]
+    for rpc in set(SERVICE.methods_by_name) - {"ClusterStatus", "ClusterEngines"}:
+        with raises_code(KvtierError, "cluster.not-forwarded"):
+            await lab.verbs.answer_peer(None, ForwardedCall(rpc, b""))
 
 
 async def test_only_the_own_operator_sees_secrets_and_prompts(lab):
