@@ -41,12 +41,14 @@ class Contents(Record):
 
     Attributes:
         real_paths: Where each path of its weights led.
+        empty_paths: Those that had no files, like a mount point without its mount.
         weights, image: Their ids; "" if it has none, or ``UNREADABLE``.
         options: A hash of each option in its ``config`` file; ``None`` if no such file was read.
         option_text: That file's text.
     """
 
     real_paths: dict[str, str] = Field(default_factory=dict)
+    empty_paths: tuple[str, ...] = ()
     weights: str = ""
     image: str = ""
     options: dict[str, str] | None = None
@@ -94,7 +96,8 @@ class Revision(Record):
 
         It lacks the options, which ``change_between`` compares one by one. Stored attempts carry it, so it must not change.
         """
-        return short_hash(self.spec.digest, self.contents.model_dump(exclude={"options", "option_text"}))
+        contents = self.contents.model_dump(exclude={"empty_paths", "options", "option_text"})
+        return short_hash(self.spec.digest, contents)
 
     @property
     def served_name(self) -> str:
@@ -180,12 +183,18 @@ def change_between(old: Revision, new: Revision) -> Change | None:
 
 
 def lacks_weights(old: Revision, new: Revision) -> bool:
-    """Returns whether the new revision's weights cannot be read, or a path that the old one has found is absent.
+    """Returns whether the new revision's weights cannot be read, or a path that the old one has found is absent or empty.
 
-    Any other absent path counts by its name: it may exist in a container, or on a model hub.
+    Any other such path counts by its name: it may exist in a container, or on a model hub.
     """
-    found_before = old.contents.real_paths.keys() & new.weights.weights
-    return new.contents.weights == UNREADABLE or not found_before <= new.contents.real_paths.keys()
+    before = old.contents
+    now = new.contents
+    found_before = before.real_paths.keys() & new.weights.weights
+    is_absent = not found_before <= now.real_paths.keys()
+    # A record of 0.7.0 names no empty paths, but with an equal id they were empty then too.
+    emptied = found_before.intersection(now.empty_paths).difference(before.empty_paths)
+    is_emptied = bool(emptied) and now.weights != before.weights
+    return now.weights == UNREADABLE or is_absent or is_emptied
 
 
 def differing_values(old: Revision, new: Revision) -> dict[str, str | None]:

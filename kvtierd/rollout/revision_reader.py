@@ -28,12 +28,14 @@ async def with_contents(revision: Revision, identities: IdentityStore) -> Revisi
     A failed read raises nothing: weights or image are then ``UNREADABLE``, and the options ``None``.
     """
     real_paths: dict[str, str] = {}
+    empty_paths: tuple[str, ...] = ()
     weights = UNREADABLE if revision.weights.weights else ""
     if revision.weights.weights:
         with suppress_and_log(f"find the weights of {revision.spec.id}", HostError):
             real_paths = await _real_paths(revision.weights.weights)
             sampled = await identities.sample(revision.weights, revision.spec.user)
             weights = sampled.weights or UNREADABLE
+            empty_paths = tuple(path for path in real_paths if sampled.files.get(path) == {})
     image = await _image_id(revision, revision.image)
     text = await _read_option_text(revision)
     options = None
@@ -43,7 +45,12 @@ async def with_contents(revision: Revision, identities: IdentityStore) -> Revisi
         options = hashed_options(in_file)
         hidden_names.update(find_hidden_options(in_file))
     contents = Contents(
-        real_paths=real_paths, weights=weights, image=image, options=options, option_text=text or ""
+        real_paths=real_paths,
+        empty_paths=empty_paths,
+        weights=weights,
+        image=image,
+        options=options,
+        option_text=text or "",
     )
     return revision.model_copy(update={"contents": contents, "hidden_names": tuple(sorted(hidden_names))})
 
