@@ -68,6 +68,7 @@ def run(capsys, monkeypatch, tmp_path):
         ("doctor --known-issues", "--root . --conf missing --only host"),
         ("status --json", "--watch"),
         ("status --cluster", "--all"),
+        ("status", "--ca ."),
         ("apply", "--window 60"),
         ("apply --wait --window 0", "--warmup 1 --min-requests 1 --max-ttft-ratio 2"),
         ("apply --wait --retire m", "--max-failure-increase 0.5 --max-hit-rate-drop 0.5"),
