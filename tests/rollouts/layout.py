@@ -11,9 +11,9 @@ from tests.rollouts.world.driver import PLUGIN
 OPTION_FILE = "/etc/engine.yaml"
 FIRST_PORT = 8100
 FEATURES = frozenset(
-    {"group", "pool", "gateway", "config", "flush", "retries", "clients", "long-loads", "revisions", "hidden"}
-    | {"replicas"}
-)
+    {"group", "pool", "gateway", "config", "flush", "retries", "clients", "long-loads", "revisions", "hidden",
+     "one-prompt", "replicas"}
+)  # fmt: skip
 
 
 @dataclasses.dataclass(frozen=True)
@@ -25,6 +25,7 @@ class Layout:
     With ``revisions``, all hosts begin with the same main file and allow revisions.
     With ``hidden``, the engines' values have names under which kvtierd takes them for possible secrets.
     With ``replicas``, a model has one ``[[engine]]`` with its name, and an engine's digit is its device.
+    With ``one-prompt``, the clients share a system prompt, so the gateway prefers the engines that have it.
     """
 
     engines_by_host: dict[str, tuple[str, ...]]

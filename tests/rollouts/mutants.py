@@ -8,8 +8,12 @@ import textwrap
 from collections.abc import Callable
 from typing import NamedTuple
 
+from kvtierd.cli.revisions.change import refuse_minority
+from kvtierd.cli.revisions.own_copy import OwnCopy
+from kvtierd.daemon.wiring import Wiring
 from kvtierd.engines.multi_host import MultiHostEngines
 from kvtierd.engines.part_runs import Pairing
+from kvtierd.gateway.relay import choice
 from kvtierd.node.applying.candidate import CandidatePlanner
 from kvtierd.policy import limits
 from kvtierd.revisions.follower import RevisionFollower
@@ -206,6 +210,8 @@ MUTANTS = (
            AttemptTracker.was_start_interrupted, "view.instance is not None and", "False and"),
     Mutant("a renamed engine falls back on its first start", "renamed_engine_crashes_in_a_halt",
            UnitRolloutRecord.fallback_for, "if last is None or", "if True or"),
+    Mutant("an empty mount point is no other weights", "empty_mount_point_is_no_other_weights",
+           revision.lacks_weights, " or is_emptied", ""),
     Mutant("a missing mount lets no change through", "missing_mount_lets_no_change_through",
            RevisionSelector._prepare_old_revision, "lacks_weights(old, new)", "False"),
     Mutant("missing weights are no tried change", "start_without_weights_tries_no_change",
@@ -299,6 +305,20 @@ MUTANTS = (
            "text = self.wanted_text(revision) if ledger.entry.replaced_text else revision.content.text", "12"),
     Mutant("revisions: the other hosts wait for the first", "revision_reaches_one_host_and_spares_own_edits",
            RevisionFollower._await_turn, "(is_first or not awaited)", "True", "13"),
+    Mutant("revisions: an engine on trial gets its share", "revision_that_fails_every_request_reaches_one_host",
+           choice._share_with_trials, "if len(on_trial) in {0, len(offers)}:", "if True:", "13"),
+    Mutant("revisions: the gateway hears of a trial", "revision_that_fails_every_request_reaches_one_host",
+           Wiring._is_on_trial, "return runs_change and", "return False and", "13"),
+    Mutant("revisions: an outdated copy is refused", "revision_from_an_old_copy_undoes_nothing",
+           OwnCopy.refuse_if_outdated, "if not keys:", "if not is_way_back:", "16"),
+    Mutant("revisions: a copy with a withdrawn value is refused", "revision_from_an_old_copy_undoes_nothing",
+           OwnCopy.refuse_if_outdated, "if not keys:", "if not keys or is_way_back:", "16"),
+    Mutant("revisions: a minority cannot sign", "revision_is_not_signed_on_a_host_that_is_behind",
+           refuse_minority, "2 * len(silent) > len(voters)", "False", "16"),
+    Mutant("revisions: a full state directory is no verdict", "revision_outlasts_hosts_that_cannot_write",
+           RevisionFollower._apply_and_judge, "isinstance(error, StateError) or ", "", "17"),
+    Mutant("revisions: a read-only settings directory is no verdict", "revision_outlasts_hosts_that_cannot_write",
+           RevisionFollower._apply_and_judge, ' or error.stable_code == "settings.not-written"', "", "17"),
     Mutant("revisions: the parts of an engine go together", "revision_is_tried_by_all_parts_together",
            HostCheck._find_ties, 'spec.kind != "engine"', "spec.setup is None", "13"),
     Mutant("revisions: own edits block a host", "revision_reaches_one_host_and_spares_own_edits",

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import shutil
 
 from tests.rollouts.signer import Signer
 from tests.rollouts.steps import Steps
+from tests.rollouts.world.host import WriteFault
 
 FIRST = "first"
 FIRST_HOST_SECONDS = 40.0
@@ -18,7 +21,8 @@ class RevisionSteps(Steps):
 
     def __init__(self, world):
         super().__init__(world)
-        self.signer = Signer(world)
+        self.signer = Signer(world, "operator")
+        self._colleague = Signer(world, "colleague")
 
     async def run(self, line):
         words = line.split()
@@ -52,11 +56,22 @@ class RevisionSteps(Steps):
         A word is a value such as ``X=1``, a new engine with its hosts such as ``n3@ab``, or one of the flags
         ``--rollback``, ``--wait`` and ``--force``.
         """
-        copy = self.signer.copy
-        copy.values |= dict(word.split("=") for word in words if "=" in word)
-        for engine, hosts in (word.split("@") for word in words if "@" in word):
-            copy.nodes[engine] = list(hosts)
-        await self.signer.apply(self._world.hosts[name], words)
+        await self._revise_as(self.signer, name, words)
+
+    def share_copy(self):
+        """Gives a second operator the CA's directory as it is now."""
+        shutil.copytree(self.signer.directory, self._colleague.directory, dirs_exist_ok=True)
+        self._colleague.edits = set(self.signer.edits)
+
+    async def colleague_revises(self, name, *words):
+        """As ``revise``, with the second operator's copy."""
+        await self._revise_as(self._colleague, name, words)
+
+    async def _revise_as(self, signer, name, words):
+        values = dict(word.split("=") for word in words if "=" in word)
+        placements = (word.split("@") for word in words if "@" in word)
+        new_engines = {engine: list(hosts) for engine, hosts in placements}
+        await signer.apply(self._world.hosts[name], values, new_engines, words)
 
     async def rollback_cluster(self, name, *flags):
         await self.signer.roll_back(self._world.hosts[name], flags)
@@ -67,6 +82,19 @@ class RevisionSteps(Steps):
     def fill_memory(self, hosts, seconds):
         super().fill_memory(hosts, seconds)
         self._judge.revisions.note_fault(float(seconds))
+
+    def fill_state(self, hosts, seconds):
+        """Leaves no space in the state directory for so long."""
+        self._fail_writes(hosts, "state", errno.ENOSPC, float(seconds))
+
+    def lock_settings(self, hosts, seconds):
+        """Makes the settings directory read-only for so long."""
+        self._fail_writes(hosts, "settings", errno.EROFS, float(seconds))
+
+    def _fail_writes(self, hosts, directory, error_number, seconds):
+        for host in self._hosts(hosts):
+            host.write_faults[directory] = WriteFault(error_number, self._world.now_seconds + seconds)
+        self._judge.revisions.note_write_fault(seconds)
 
     def power_off(self, hosts, seconds=None):
         """Switches hosts off for so long, or until ``power-on``."""

@@ -67,11 +67,15 @@ async def _end_faults(world, steps, script):
     for host in hosts:
         host.writes_until_kill = 0
         host.backend.broken_slots.clear()
-    while world.network.cuts or not all(host.has_daemon and host.backend.can_load for host in hosts):
+    while world.network.cuts or not all(map(_is_well, hosts)):
         await asyncio.sleep(1)
     for line in script.steps:
         if line.startswith("pause "):
             await steps.run(line.replace("pause", "resume"))
+
+
+def _is_well(host):
+    return host.has_daemon and host.backend.can_load and host.can_write
 
 
 async def _make_last_change(world, steps, script):

@@ -255,9 +255,13 @@ class Steps:
         for host in self._hosts(hosts):
             host.weights_read_seconds = float(seconds)
 
-    def unmount(self, hosts, seconds):
-        """Takes the weights away for so long. Engines that start meanwhile fail."""
+    def unmount(self, hosts, seconds, *options):
+        """Takes the weights away for so long. Engines that start meanwhile fail.
+
+        With ``empty``, the weights' directory is the mount point itself, and so stays.
+        """
         for host in self._hosts(hosts):
+            host.keeps_mount_point = "empty" in options
             host.mounted_seconds = self._world.now_seconds + float(seconds)
 
     def slow_network(self, longest_seconds):

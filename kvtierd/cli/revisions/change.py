@@ -6,7 +6,7 @@ import dataclasses
 import secrets
 import socket
 import tomllib
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -151,7 +151,7 @@ class _ClusterChange:
             self._finish("dry run: nothing was changed")
             return
         if revision is not head.revision:
-            self._refuse_minority()
+            refuse_minority(self._voters, self.nodes.answering, is_forced=options.force)
             revision = self._confirm(revision, previews, costs)
             self._hand_over(revision)
         if not is_rollback or self._restore_own_copy(content):
@@ -188,17 +188,6 @@ class _ClusterChange:
             later = f"{error.message}; it takes the revision as soon as a peer reaches it"
             left_out[name] = later if is_away else error.one_line()
         return left_out
-
-    def _refuse_minority(self) -> None:
-        """Raises ``ClusterError`` where the other side of a split may have newer revisions, to which this one would lose."""
-        silent = [name for name in self._voters if name in self.nodes.silent]
-        if 2 * len(silent) > len(self._voters) and not self._options.force:
-            raise ClusterError(
-                f"nothing was changed: most voters do not answer: {join_names(silent)}",
-                why="they may have a newer revision",
-                hint="apply again when they are back; if they are off, --force signs it all the same",
-                code="revision.no-majority",
-            )
 
     def _refuse_return_of_keys(self, changed: Sequence[pb.ChangedSetting], *, is_rollback: bool) -> None:
         """Raises ``SettingsError`` if the way back has an old key: whoever replaces one may be locking somebody out."""
@@ -284,6 +273,18 @@ class _ClusterChange:
             print_json(self._report)
         elif line:
             print_text(line)
+
+
+def refuse_minority(voters: Sequence[str], answering: Collection[str], *, is_forced: bool) -> None:
+    """Raises ``ClusterError`` where the other side of a split may have newer revisions, to which this one would lose."""
+    silent = [name for name in voters if name not in answering]
+    if 2 * len(silent) > len(voters) and not is_forced:
+        raise ClusterError(
+            f"nothing was changed: most voters do not answer: {join_names(silent)}",
+            why="they may have a newer revision",
+            hint="apply again when they are back; if they are off, --force signs it all the same",
+            code="revision.no-majority",
+        )
 
 
 def _cost_of(preview: Preview) -> pb.ReloadReply:

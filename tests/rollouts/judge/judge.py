@@ -92,6 +92,8 @@ class Judge:
 
     def event_logged(self, host, kind, message):
         self.event_counts[kind] += 1
+        if kind == "revision.received":
+            self.revisions.arrival_logged(host, message)
         if kind == "revision.failed":
             self.revisions.failure_logged(host, message)
         if kind == "clients.outage":

@@ -1,10 +1,12 @@
-"""Invariants 11 to 14: which revision each host's main file gets, and when."""
+"""Invariants 11 to 14, 16 and 17: which revision each host's main file gets, and when."""
 
 from __future__ import annotations
 
 import collections
 import dataclasses
+import errno
 import math
+import os
 import re
 import tomllib
 
@@ -15,6 +17,8 @@ from tests.rollouts.world.runs import is_bad
 
 NEWS_SECONDS = 12.0  # until a host that hears a peer has its news: a lost call, and the pause after it
 CALM_SECONDS = 30.0  # after a fault, until it has no effect on the order of the hosts
+SPREAD_SECONDS = 5.0  # longer than a command takes from asking for the newest revision to signing
+_WRITE_ERRORS = re.compile("|".join(map(os.strerror, (errno.ENOSPC, errno.EROFS))))
 
 
 @dataclasses.dataclass(eq=False)
@@ -25,6 +29,8 @@ class Signed:
         own_edits: Those that the hosts' files had at that time.
         reached: By host whose file has got it, the text that this had before.
         withdrawn_seconds: By a daemon's loop, when that daemon said that the revision is withdrawn.
+        received_seconds: By a daemon's loop, when that daemon said that the revision has come.
+        has_clients_to_lose: It is to be judged by traffic, and all clients were served when it was signed.
         has_passed: At the last look, all hosts that were on had ended on it.
     """
 
@@ -32,6 +38,8 @@ class Signed:
     id: str
     signed_seconds: float
     own_edits: set[str]
+    has_clients_to_lose: bool
+    received_seconds: dict[object, float] = dataclasses.field(default_factory=dict)
     reached: dict[str, str] = dataclasses.field(default_factory=dict)
     withdrawn_seconds: dict[object, float] = dataclasses.field(default_factory=dict)
     has_failed: bool = False
@@ -43,6 +51,15 @@ class Signed:
     @property
     def is_bad(self):
         return _is_bad_text(self.revision.content.text)
+
+    @property
+    def turns_clients_away(self):
+        text = self.revision.content.text
+        return text is not None and values_in(text)["X"].startswith(("short", "faulty"))
+
+    @property
+    def must_fail(self):
+        return self.is_bad or (self.turns_clients_away and self.has_clients_to_lose)
 
     def brings(self, text):
         return _is_same(self.revision.content.text, text)
@@ -60,6 +77,7 @@ class Revisions:
         self._first_texts = {}  # by host: its file before a daemon first replaced it
         self._common_texts = []  # what the first revision may take for the cluster's file
         self._fault_seconds = -math.inf  # when the last fault ends
+        self._has_had_other_fault = False  # than that a host cannot write
         self._cut_until_seconds = collections.defaultdict(lambda: -math.inf)  # by pair of hosts
 
     @property
@@ -82,6 +100,10 @@ class Revisions:
         has_script_begun = bool(self._world.judge.least_serving)
         if has_script_begun:
             self._fault_seconds = max(self._fault_seconds, self._world.now_seconds + seconds)
+            self._has_had_other_fault = True
+
+    def note_write_fault(self, seconds):
+        self._fault_seconds = max(self._fault_seconds, self._world.now_seconds + seconds)
 
     def note_cut(self, first, second, seconds):
         pair = frozenset({first, second})
@@ -94,13 +116,27 @@ class Revisions:
             self._common_texts += [text for text, count in texts.items() if 2 * count > len(asked_hosts)]
         files = [host.settings_file.read_text() for host in self._world.hosts.values()]
         own_edits = {value for text in files for value in _own_edits(text)}
-        signed = Signed(revision, signed_id, self._world.now_seconds, own_edits)
+        has_clients_to_lose = bool(revision.limits.window_seconds) and self._are_all_clients_served()
+        signed = Signed(revision, signed_id, self._world.now_seconds, own_edits, has_clients_to_lose)
         self._check_way_back(signed)
+        self._check_not_doomed(signed)
         self._signed.append(signed)
 
-    def failure_logged(self, host, message):
+    def _are_all_clients_served(self):
+        since_seconds = self._world.now_seconds - CALM_SECONDS
+        answers = [answer for answers in self._world.clients.answers.values() for answer in answers]
+        return {status for at_seconds, status in answers if at_seconds >= since_seconds} == {"200"}
+
+    def _named_in(self, message):
         number = int(re.match(r"revision (\d+)", message)[1])
-        namesakes = [each for each in self._signed if each.revision.number == number]
+        return [each for each in self._signed if each.revision.number == number]
+
+    def arrival_logged(self, host, message):
+        for signed in self._named_in(message):
+            signed.received_seconds[host.daemon_loop] = self._world.now_seconds
+
+    def failure_logged(self, host, message):
+        namesakes = self._named_in(message)
         for signed in namesakes:
             signed.has_failed = True
         if len(namesakes) > 1:
@@ -108,9 +144,12 @@ class Revisions:
         (signed,) = namesakes
         if signed.revision.takes_back:
             signed.withdrawn_seconds[host.daemon_loop] = self._world.now_seconds
-        turns_clients_away = "short" in values_in(signed.revision.content.text or "").values()
-        if not signed.is_bad and not turns_clients_away and not self._has_had_fault:
+        if signed.is_bad or signed.turns_clients_away:
+            return
+        if not self._has_had_fault:
             self._world.violate("11", f"the good {signed} has failed without any fault")
+        elif not self._has_had_other_fault or _WRITE_ERRORS.search(message):
+            self._world.violate("17", f"the good {signed} has failed because a host could not write")
 
     def file_replaced(self, host, old_text, text):
         self._first_texts.setdefault(host.name, old_text)
@@ -248,7 +287,7 @@ class Revisions:
     def _check_reach(self, signed):
         is_calm = self._fault_seconds < signed.signed_seconds - CALM_SECONDS
         is_calm &= all(host.has_daemon for host in members_of(self._world))
-        if not signed.is_bad or not is_calm or signed is not self.last:
+        if not signed.must_fail or not is_calm or signed is not self.last:
             return
         first, *others = signed.reached
         layout = self._world.layout
@@ -279,6 +318,31 @@ class Revisions:
     def _is_common(self, text):
         return any(_is_same(common, text) for common in self._common_texts)
 
+    # -- invariant 16
+
+    def check_undone(self, revision, wanted_text, edits):
+        """Takes what the cluster was to run before, and the keys that the revision's author has edited."""
+        if wanted_text is None:
+            return
+        before = values_in(wanted_text)
+        undone = {key for key, value in values_in(revision.content.text).items() if value != before[key]}
+        lost_engines = _engine_names(wanted_text) - _engine_names(revision.content.text)
+        if unmeant := sorted((undone - edits) | lost_engines):
+            self._world.violate("16", f"revision {revision.number} undoes {', '.join(unmeant)} unasked")
+
+    def _check_not_doomed(self, signed):
+        """Under the newest number, a revision is a conflict that the status names. Under a lower one it just vanishes."""
+        if signed.revision.drops_own_edits:
+            return
+        asked_seconds = signed.signed_seconds - SPREAD_SECONDS
+        for newer in self._signed:
+            received = newer.received_seconds.items()
+            holders = [
+                daemon for daemon, at_seconds in received if daemon.is_alive and at_seconds < asked_seconds
+            ]
+            if newer.revision.number > signed.revision.number and 2 * len(holders) > len(self._world.hosts):
+                self._world.violate("16", f"{signed} is signed, but most hosts have {newer} already")
+
 
 async def _find_missing_problem(operator, hosts, words):
     statuses = {host.name: await operator.status(host) for host in hosts}
@@ -291,6 +355,10 @@ async def _find_missing_problem(operator, hosts, words):
 
 def _is_same(first, second):
     return first is not None and tomllib.loads(first) == tomllib.loads(second)
+
+
+def _engine_names(text):
+    return {engine["name"] for engine in tomllib.loads(text)["engine"]}
 
 
 def _is_bad_text(text):

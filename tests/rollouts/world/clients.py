@@ -7,12 +7,35 @@ import itertools
 import json
 from urllib.parse import urlsplit
 
+from kvtierd.gateway.relay.choice import Chooser, Lane, hash_blocks
+from kvtierd.gateway.relay.config import RelayFacts
 from tests.rollouts.layout import FIRST_PORT, model_path
 from tests.rollouts.world.runs import option_of
 
 NO_CONNECTION = "no connection"
 MADE_UP_NAME = "made-up"
 SCANNER_PAUSE_TICKS = 3
+SYSTEM_PROMPT = b"You are a careful assistant. " * 300
+ONE_PROMPT_REQUESTS = 10  # in a tick, so that a third of them is enough for a verdict
+
+
+class Router:
+    """The relay's own choice of an engine, for requests that share a system prompt and end at once."""
+
+    def __init__(self):
+        self._chooser = Chooser()
+        self._lanes = {}  # by run, since a new one has an empty L1
+
+    def choose(self, model, runs_by_url, facts):
+        for url, run in runs_by_url.items():
+            if run not in self._lanes:
+                self._lanes[run] = Lane(url, has_pool=url not in facts.without_pool)
+                self._chooser.size_pool(self._lanes.values())
+            self._lanes[run].is_on_trial = url in facts.on_trial
+        lanes = [self._lanes[run] for run in runs_by_url.values()]
+        ticket = self._chooser.place(lanes, hash_blocks(model, [SYSTEM_PROMPT]))
+        ticket.close()
+        return runs_by_url[ticket.lane.name]
 
 
 class Clients:
@@ -29,6 +52,7 @@ class Clients:
         self.paused_until_seconds = 0.0
         self._world = world
         self._ticks = itertools.count()
+        self._router = Router() if "one-prompt" in world.layout.features else None
 
     def send_requests(self):
         world = self._world
@@ -36,7 +60,8 @@ class Clients:
             return
         tick = next(self._ticks)
         for model, send in self._routes(tick):
-            self.answers[model].append((world.now_seconds, send(model_path(model))))
+            for _ in range(ONE_PROMPT_REQUESTS if self._router else 1):
+                self.answers[model].append((world.now_seconds, send(model_path(model))))
             if tick % SCANNER_PAUSE_TICKS == 0:
                 send(MADE_UP_NAME)
 
@@ -62,13 +87,14 @@ class Clients:
         if gateway.asks_for_key:
             gateway.model_responses["", "401"] += 1
             return "401"
-        workers = listed_workers(gateway)
-        engines = [run for run in map(self._engine_at, workers) if run and served_name(run) == name]
-        is_known = (
-            name in json.loads((gateway.host.directory / "state/gateway/relay.json").read_text())["models"]
-        )
-        if engines:
-            status = _ask_engine(engines[tick % len(engines)], name)
+        listed = {worker["url"]: self._engine_at(worker) for worker in listed_workers(gateway)}
+        engines = {url: run for url, run in listed.items() if run and served_name(run) == name}
+        facts = RelayFacts.decode((gateway.host.directory / "state/gateway/relay.json").read_bytes())
+        is_known = name in facts.models
+        if engines and self._router:
+            status = _ask_engine(self._router.choose(name, engines, facts), name)
+        elif engines:
+            status = _ask_engine(list(engines.values())[tick % len(engines)], name)
         else:
             status = "503" if is_known else "404"
         gateway.model_responses[name if engines or is_known else "", status] += 1

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import random
 import shutil
 import signal
 from pathlib import Path
+from typing import NamedTuple
 
 from kvtierd.base.clock import context_with_clock
 from kvtierd.base.system_calls import context_with_system
@@ -34,6 +36,11 @@ from tests.rollouts.world.system import DaemonLoop, HostClock, SimulatedSystem
 RESTART_SECONDS = 3.0  # until the service manager starts a killed daemon again
 REBOOT_SECONDS = 10.0
 MEMINFO = "MemTotal: 24000000 kB\nMemAvailable: 20000000 kB\nHugetlb: 0 kB\n"
+
+
+class WriteFault(NamedTuple):
+    error_number: int
+    until_seconds: float
 
 
 class ControlSocket:
@@ -67,7 +74,9 @@ class Host:
     daemon: That of ``daemon_loop``, once it is built.
     daemon_loop: The loop of the present or last daemon.
     mounted_seconds: From when on the weights are there.
+    keeps_mount_point: Until then their directory is empty, and not absent.
     stays_off: It is off until a step switches it on.
+    write_faults: Why the daemon can replace no file in the directory "state" or "settings".
     writes_until_kill: The daemon is killed when it has replaced so many more files; 0: it is not.
     """
 
@@ -85,7 +94,9 @@ class Host:
         self.weights_reads = 0
         self.weights_read_seconds = 0.05
         self.mounted_seconds = 0.0
+        self.keeps_mount_point = False
         self.writes_until_kill = 0
+        self.write_faults = {}
         self.stays_off = False
         self.daemon = None
         self.daemon_loop = None
@@ -131,6 +142,19 @@ class Host:
             return f"server-{self.settings.layout.name_suffix}: {self.settings.values['C']}\n"
         is_own_file = Path(path).is_relative_to(self.directory) and Path(path).is_file()
         return Path(path).read_text() if is_own_file else None
+
+    @property
+    def can_write(self):
+        return all(fault.until_seconds <= self.world.now_seconds for fault in self.write_faults.values())
+
+    def check_write(self, path):
+        """Raises the ``OSError`` of a fault in the file's directory."""
+        if path.is_relative_to(self.directory / "state"):
+            fault = self.write_faults.get("state")
+        else:
+            fault = self.write_faults.get("settings") if path.parent == self.directory else None
+        if fault is not None and self.world.now_seconds < fault.until_seconds:
+            raise OSError(fault.error_number, os.strerror(fault.error_number))
 
     def count_write(self, file_name):
         if file_name == self.settings_file.name:

@@ -1,4 +1,4 @@
-"""An audit hook that keeps a run away from the real host, and that kills a daemon after a write of a file.
+"""An audit hook that keeps a run away from the real host, and that lets a write of a file fail, or kill its daemon.
 
 A hook cannot be removed, so each run has a process of its own.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import sys
+from pathlib import Path
 
 FORBIDDEN_EVENTS = frozenset(
     {
@@ -31,6 +32,11 @@ class ProcessKilled(BaseException):
     """Unwinds the callback in which a daemon was killed, before that callback writes anything else."""
 
 
+def _resolve(name, directory_descriptor):
+    directory = os.readlink(f"/proc/self/fd/{directory_descriptor}") if directory_descriptor >= 0 else ""
+    return Path(directory, os.fsdecode(name))
+
+
 def install_sandbox(scheduler, report_escape):
     """Makes each forbidden call fail, and reports the call."""
 
@@ -45,6 +51,7 @@ def install_sandbox(scheduler, report_escape):
         if not loop.is_alive and not is_reading:
             raise ProcessKilled
         if event == "os.rename":
-            loop.before_replacing_file(os.path.basename(arguments[1]))
+            _, target, _, directory_descriptor = arguments
+            loop.before_replacing_file(_resolve(target, directory_descriptor))
 
     sys.addaudithook(audit)

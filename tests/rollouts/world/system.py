@@ -93,7 +93,8 @@ class SimulatedSystem:
         text = self._host.read_file(path)
         if text is not None:
             return PathAnswer(0, 0, text if with_text else "", path, is_file=True)
-        if self._host.has_weights and self._host.real_path(path).startswith("/weights/"):
+        has_directory = self._host.has_weights or self._host.keeps_mount_point
+        if has_directory and self._host.real_path(path).startswith("/weights/"):
             return PathAnswer(0, 0, "", self._host.real_path(path))
         return PathAnswer(errno.ENOENT, 0, "", "")
 
@@ -186,8 +187,9 @@ class DaemonLoop(SimulatedLoop):
         super().__init__(host.world.scheduler, context, host.clock.zero_seconds)
         self.host = host
 
-    def before_replacing_file(self, name):
-        self.host.count_write(name)
+    def before_replacing_file(self, path):
+        self.host.check_write(path)
+        self.host.count_write(path.name)
 
     async def create_connection(self, protocol_factory, host, port):
         if self.host.listener_on(port) is None:

@@ -24,6 +24,7 @@ from tests.rollouts.world.sandbox import install_sandbox
 TRAFFIC_SECONDS = 0.5
 LONGEST_RUN_SECONDS = 4000.0  # as when the operator waits for a daemon that keeps crashing
 INTERNAL_ERROR = "error"
+FULL_DISK = "StateError: no space to write"  # a step causes it, and a daemon is right to log it
 
 
 class World:
@@ -101,6 +102,7 @@ class World:
         handler.emit = lambda record: self.report_error(
             record.getMessage(), record.exc_info and record.exc_info[1]
         )
+        handler.addFilter(lambda record: FULL_DISK not in record.getMessage())
         logging.getLogger().addHandler(handler)
 
     def _take_log_record(self, _logger, _level, record):
