@@ -130,7 +130,7 @@ class ForwardingVerbs:
     async def answer_peer(self, sender: str | None, call: ForwardedCall) -> bytes:
         """Runs a peer's call, and returns the serialized reply. Raises ``KvtierError``. Both are masked.
 
-        ``sender`` is ``None`` for kvtierctl in the CA's directory.
+        ``sender`` is ``None`` for a call from the CA's directory.
         """
         allowed = CLUSTER_QUESTIONS if sender is None else QUESTIONS | ORDERS
         request = _parse_allowed_request(call.rpc, call.request, allowed)

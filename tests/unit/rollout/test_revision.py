@@ -2,7 +2,8 @@
 
 import pytest
 
-from kvtierd.rollout.revision import Contents, Revision, change_between, hashed_options
+from kvtierd.plan.model import KeyPlan
+from kvtierd.rollout.revision import Contents, Revision, change_between, hashed_options, lacks_weights
 from tests.support.node_lab import unit_spec
 
 SPEC = unit_spec("kvtier-engine-e")
@@ -45,3 +46,18 @@ def test_a_holder_tries_only_what_it_can_try_alone(pool, is_change):
     old = Revision(spec=unit_spec("kvtier-pool-0"), pool="same", values={".meta.python": "1"})
     new = Revision(spec=unit_spec("kvtier-pool-0", argv=("new",)), pool=pool, values={".meta.python": "2"})
     assert (change_between(old, new) is not None) == is_change
+
+
+def with_weights(weights, *empty_paths):
+    paths = ("/model", "/draft")
+    contents = Contents(real_paths={path: path for path in paths}, empty_paths=empty_paths, weights=weights)
+    return Revision(spec=SPEC, weights=KeyPlan(weights=paths), contents=contents)
+
+
+def test_weights_are_lacking_if_a_directory_has_lost_its_files():
+    assert lacks_weights(with_weights("1"), with_weights("2", "/draft"))
+    assert not lacks_weights(with_weights("1", "/draft"), with_weights("2", "/draft"))
+
+
+def test_a_directory_that_was_empty_before_an_upgrade_is_no_change():
+    assert change_between(with_weights("1"), with_weights("1", "/model")) is None
