@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from kvtierd.settings.syntax import SyntaxFault, parse_toml
@@ -37,6 +37,14 @@ def find_undone_keys(base: str, newest: str, own: str, *, is_way_back: bool = Fa
 def count_differences(one: str, other: str) -> int:
     """Counts the settings with other values."""
     return len(find_undone_keys(one, other, one))
+
+
+def may_predate(own: str, text: str, changes: Iterable[str]) -> bool:
+    """Returns whether the copy differs from a revision's text in a setting that one of its ``changes`` names."""
+    # The line "engine" only lists the engines' names, and each new one has lines of its own.
+    changed = {line.partition(": ")[0] for line in changes} - {"engine"}
+    differing = find_undone_keys(own, text, own)
+    return any(f"{key}.".startswith(f"{name}.") for key in differing for name in changed)
 
 
 def merge_edits(base: str, newest: str, own: str) -> str | None:

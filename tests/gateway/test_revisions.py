@@ -227,14 +227,14 @@ def test_an_old_copy_undoes_no_revision_of_a_colleague(lab):
     lab.edit({"gateway": {"queue_size": 77}})
     lab.kvtierctl("apply", "--cluster", *QUICKLY)
 
-    other.write_text(other.read_text().replace('"old"', '"new"  # mine'))
+    other.write_text(other.read_text() + "[policy]\nidle_use = 0.25  # mine\n")
     refusal = lab.kvtierctl("-s", other.name, "apply", "--cluster", *QUICKLY, "--json", exit_code=1)
     assert ("revision.outdated-copy" in refusal, "gateway.queue_size" in refusal) == (True, True)
     lab.kvtierctl("-s", other.name, "revisions", "fetch")
     lab.kvtierctl("-s", other.name, "apply", "--cluster", *QUICKLY)
     assert ("# mine" in lab["a"].settings.read_text(), "77" in lab["a"].settings.read_text()) == (True, True)
 
-    lab.set_option("in conflict")
+    lab.edit({"policy": {"idle_use": 0.2}})
     lab.kvtierctl("apply", "--cluster", exit_code=1)
     assert "make them again" in lab.kvtierctl("revisions", "fetch", exit_code=1)
     lab.wait_for_copy()

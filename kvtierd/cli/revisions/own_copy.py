@@ -13,7 +13,7 @@ from kvtierd.cli.revisions.nodes import ClusterNodes
 from kvtierd.errors import ClusterError, StateError
 from kvtierd.revisions.main_file import digest_of, text_of
 from kvtierd.revisions.model import ClusterRevision, JsonMessage, Line, Number
-from kvtierd.revisions.own_copy import count_differences, find_undone_keys, merge_edits
+from kvtierd.revisions.own_copy import count_differences, find_undone_keys, may_predate, merge_edits
 from kvtierd.revisions.proposal import Head
 from kvtierd.settings.copies import copy_settings_files
 from kvtierd.settings.restore import replace_file
@@ -51,7 +51,9 @@ class OwnCopy:
         if head.revision is None or newest is None or digest_of(newest) == digest_of(text):
             return
         number, base = self._find_base(head, text)
-        if base is None:
+        if base is None and number == 0:
+            why = "it has no record of its revision, and differs in a setting that the first one has changed"
+        elif base is None:
             why = f"its revision {number} has lost to another of that number, or the nodes no longer keep it"
         else:
             is_way_back = head.is_withdrawn and base == head.revision.content.text
@@ -110,10 +112,19 @@ class OwnCopy:
         return self._guess_base(head, text)
 
     def _guess_base(self, head: Head, text: str) -> tuple[int, str | None]:
-        """For a copy without a record, such as a colleague's first one: the latest of the texts that are most like it."""
-        kept = itertools.takewhile(bool, map(self._nodes.fetch, range(head.number, 0, -1)))
-        texts = [(each.number, each.content.text) for each in kept if each is not None]
-        known = [
-            (number, base) for number, base in [(head.number, head.wanted_text), *texts] if base is not None
+        """For a copy without a record, such as a colleague's first one: the latest of the texts that are most like it.
+
+        No node keeps a signed text from before the first revision, so for a copy of that time it returns 0 and none.
+        """
+        fetched = itertools.takewhile(bool, map(self._nodes.fetch, range(head.number, 0, -1)))
+        kept = [each for each in fetched if each is not None]
+        texts = [
+            (head.number, head.wanted_text),
+            *((each.number, each.content.text) for each in kept),
         ]
-        return min(known, key=lambda pair: count_differences(pair[1], text))
+        known = [(number, base) for number, base in texts if base is not None]
+        number, base = min(known, key=lambda pair: count_differences(pair[1], text))
+        first_changes = [each.changes for each in kept if each.number == number and each.earlier.text is None]
+        if any(may_predate(text, base, changes) for changes in first_changes):
+            return 0, None
+        return number, base
