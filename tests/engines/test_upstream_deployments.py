@@ -209,7 +209,7 @@ def test_each_command_imports_and_plans(tmp_path, package, version, count):
         arguments = [command.arguments] if command.arguments else []
         try:
             result = _find_and_convert_engines(
-                [script], arguments, tmp_path / "new.toml", inventory, keep_store=False
+                [script], arguments, tmp_path / "new.toml", inventory, keep_store=False, engines_only=False
             )
         except KvtierError as error:
             refused[command.name] = error.why
@@ -231,7 +231,7 @@ def test_the_ranks_of_each_launcher_for_deepseek_import_as_one_engine(tmp_path, 
     for name, text, starts in launchers:
         script.write_text(f"{text}\n")
         result = _find_and_convert_engines(
-            [script], starts, tmp_path / "new.toml", inventory, keep_store=False
+            [script], starts, tmp_path / "new.toml", inventory, keep_store=False, engines_only=False
         )
         (unit,) = (unit for unit in result.plan.units if unit.kind == "engine")
         faults += [f"{name}: refused: {refusal.message}" for refusal in result.plan.refusals]
