@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import functools
 import ipaddress
+from collections.abc import Iterable
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import AfterValidator, BeforeValidator, Field, TypeAdapter, model_validator
@@ -38,6 +40,10 @@ def _is_list(value: object) -> bool:
     return isinstance(value, list | tuple)
 
 
+def _list_repeated(numbers: Iterable[int]) -> list[int]:
+    return [number for number, count in collections.Counter(numbers).items() if count > 1]
+
+
 def _check_devices(value: Any) -> Any:
     """Validates one list of devices or several, by the value's shape: a union would report the errors of both."""
     if _is_list(value) and any(map(_is_list, value)):
@@ -50,7 +56,7 @@ def _check_devices(value: Any) -> Any:
     else:
         devices = _build_adapter(tuple[Device, ...]).validate_python(value)
         numbers = list(devices)
-    if repeated := [number for number in numbers if numbers.count(number) > 1]:
+    if repeated := _list_repeated(numbers):
         raise ValueError(f"it names device {repeated[0]} twice")
     return devices
 
@@ -60,7 +66,7 @@ def _check_ports(value: Any) -> Any:
     if not _is_list(value):
         return _build_adapter(Port | None).validate_python(value)
     ports = _build_adapter(tuple[Port, ...]).validate_python(value)
-    if repeated := [port for port in ports if ports.count(port) > 1]:
+    if repeated := _list_repeated(ports):
         raise ValueError(f"it names port {repeated[0]} twice")
     return ports
 
