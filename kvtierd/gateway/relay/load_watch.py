@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import time
 import weakref
 from collections.abc import Callable
 from typing import Final
 
+from kvtierd.base.tasks import wait_for_event
 from kvtierd.gateway.relay.choice import Lane
 from kvtierd.gateway.relay.engine import Engine
 from kvtierd.gateway.relay.engine_list import EngineList
@@ -49,9 +49,7 @@ class LoadWatch:
             self._ask_due_engines()
             await asyncio.sleep(WANTED_SECONDS)
             if not any(map(self._is_wanted, self._engines.listed)):
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(BUSY_SECONDS - WANTED_SECONDS):
-                        await self._has_news.wait()
+                await wait_for_event(self._has_news, BUSY_SECONDS - WANTED_SECONDS)
 
     def _ask_due_engines(self) -> None:
         now_seconds = time.monotonic()

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import functools
 import itertools
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
+from kvtierd.base.tasks import wait_for_event
 from kvtierd.gateway.relay.choice import Lane, Outlook
 from kvtierd.gateway.relay.choice_link import (
     ChoiceLink,
@@ -224,9 +224,7 @@ class SharedChooser:
             for door in doors:
                 if (self._link is not None and self._link.door == door) or await self._switch_to(door):
                     break
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_SECONDS):
-                    await self._has_lost_link.wait()
+            await wait_for_event(self._has_lost_link, LOOK_SECONDS)
 
     async def _switch_to(self, door: DoorAddress) -> bool:
         try:
