@@ -31,7 +31,8 @@ def is_admitted(node, uid=None):
 def test_only_units_and_named_users_may_use_the_pool():
     with RealNode() as node:
         assert ask(node).text
-        assert endpoint_status(node)["refused"] == 0  # neither the units nor the daemon's probes
+        # Neither the units nor the daemon's probes. The count of refusals also has those who gave up waiting.
+        assert "no unit of this node" not in kvtierctl(node, "logs", "endpoint")
         assert not is_admitted(node)
         log = kvtierctl(node, "logs", "endpoint")
         assert f"(pid {os.getpid()}) is no unit of this node; to admit it" in log
