@@ -8,11 +8,7 @@ Keys have 100 bytes. A request looks its keys up, loads half, looks the rest up 
 from __future__ import annotations
 
 import contextlib
-import ctypes
-import hashlib
-import itertools
 import json
-import os
 import runpy
 import socket
 import statistics
@@ -38,34 +34,6 @@ LEVEL = 6
 POOL_KEYS = 12_000  # fit without eviction
 
 
-def _worker() -> None:
-    from memcache_hybrid import DistributedObjectStore
-
-    store, value = DistributedObjectStore(), ctypes.create_string_buffer(64)
-    if store.init(0) != 0:
-        raise SystemExit("init failed")
-    print("ready", flush=True)
-    keys = (hashlib.sha256(b"%d" % n).hexdigest().rjust(100, "m") for n in itertools.count())
-    old: list[str] = []
-    for line in sys.stdin:
-        count, requests = map(int, line.split())
-        if not requests:  # room for more
-            store.remove_all()
-            time.sleep(0.1)
-        failed = 0
-        for _ in range(requests or 1):
-            new = list(itertools.islice(keys, count // 2))
-            store.batch_is_exist(old + new)
-            for call, some in ((store.batch_get_into, old), (store.batch_put_from, new)):
-                if some is new:
-                    store.batch_is_exist(new)
-                if some:
-                    failed += any(call(some, [ctypes.addressof(value)] * len(some), [len(value)] * len(some)))
-            old = new
-        print(failed, flush=True)
-    os._exit(0)
-
-
 def _switchable_endpoint() -> None:
     """The endpoint with one more command, which switches the log and tells the CPU time so far."""
     handle = CommandHandlers.handle
@@ -85,7 +53,8 @@ def _switchable_endpoint() -> None:
 
 class _CurveBench(_Bench):
     def spawn(self, argv: list[str], env: dict[str, str], *, emulated: bool = True) -> subprocess.Popen[str]:
-        argv = ["bench.curve" if word in {"bench.endpoint", "kvtierd.endpoint"} else word for word in argv]
+        own = {"bench.endpoint_client": "bench.curve_client", "kvtierd.endpoint": "bench.curve"}
+        argv = [own.get(word, word) for word in argv]
         return super().spawn(argv, env, emulated=emulated)
 
 
@@ -148,7 +117,5 @@ def rows() -> list[report.Row]:
 if __name__ == "__main__":
     if "--config" in sys.argv:
         _switchable_endpoint()
-    elif len(sys.argv) > 1:
-        _worker()
     else:
         report.report_and_exit(rows())

@@ -30,6 +30,7 @@ from bench.ratios import Pairs, ratio_guard
 from kvtierd.endpoint.peers.names import certificate_names
 from kvtierd.workload.demo import free_ports
 from tests.support import releases
+from tests.support.interpreters import MEMCACHE_PYTHON
 
 LAST_RELEASE = releases.LAST_RELEASE
 MAX_RATIO = 1.15  # beside the last release
@@ -52,46 +53,6 @@ PORTS = (
     "peers-endpoint",
     "peers-hop",
 )
-
-
-def _worker(kind: str) -> None:
-    """A client process: asks for calls on stdin, answers with a JSON list of microseconds (or a count)."""
-    from memcache_hybrid import DistributedObjectStore
-
-    store = DistributedObjectStore()
-    if store.init(0, init_bm=kind != "S") != 0:
-        raise SystemExit("init failed")
-    print("ready", flush=True)
-    value, counter = bytes(1024), 0
-    for line in sys.stdin:
-        call, _, amount = line.strip().partition(" ")
-        if call == "load":
-            end, done = time.perf_counter() + float(amount), 0
-            while time.perf_counter() < end:
-                store.batch_is_exist(["warm"])
-                done += 1
-            print(json.dumps(done), flush=True)
-            continue
-        times = []
-        for _ in range(int(amount)):
-            counter += 1
-            started = time.perf_counter()
-            if call == "exist":
-                result: Any = store.is_exist("warm") == 1
-            elif call == "batch-exist":
-                result = list(store.batch_is_exist(["warm"])) == [1]
-            elif call == "seed":
-                result = store.put("warm", value) == 0
-            elif call == "put":
-                # Always a new key: the put of a known key ends after the first of its two round trips.
-                result = store.put(f"{os.getpid()}-{counter}", value) == 0
-            else:
-                result = len(store.get_batch(["warm"])[0]) == len(value)
-            times.append((time.perf_counter() - started) * 1e6)
-            if not result:
-                raise SystemExit(f"{call} failed")
-        print(json.dumps(times), flush=True)
-    os._exit(0)
 
 
 class _Bench:
@@ -131,7 +92,7 @@ class _Bench:
             "ock.mmc.log_level = error\n"
         )
         script = Path(__file__).parents[1] / "kvtierd" / "memcache" / "run_meta.py"
-        self.spawn([sys.executable, str(script)], {"MMC_META_CONFIG_PATH": str(conf)})
+        self.spawn([MEMCACHE_PYTHON, str(script)], {"MMC_META_CONFIG_PATH": str(conf)})
         _await_port(self.ports["meta"])
         _await_port(self.ports["store"])
         time.sleep(0.5)
@@ -206,7 +167,7 @@ class _Bench:
             "ock.mmc.log_level = error\n"
         )
         process = self.spawn(
-            [sys.executable, "-m", "bench.endpoint", kind], {"MMC_LOCAL_CONFIG_PATH": str(conf)}
+            [MEMCACHE_PYTHON, "-m", "bench.endpoint_client", kind], {"MMC_LOCAL_CONFIG_PATH": str(conf)}
         )
         _read_until(process, "ready")
         return process
@@ -388,7 +349,4 @@ def rows() -> list[report.Row]:
 
 
 if __name__ == "__main__":
-    if len(sys.argv) > 1:
-        _worker(sys.argv[1])
-    else:
-        report.report_and_exit(rows())
+    report.report_and_exit(rows())

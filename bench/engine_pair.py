@@ -35,6 +35,7 @@ from kvtierd.emulator.memory import cleanup
 from kvtierd.errors import DaemonUnreachableError
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.workload.demo import free_ports
+from tests.support.interpreters import MEMCACHE_PYTHON
 from tests.support.nodes import RealNode, SettingsData
 
 POOL_GIB = 1
@@ -214,7 +215,7 @@ class ByHand(Side):
         self._running: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self) -> None:
-        self._start("meta", [sys.executable, "-c", _META_SERVICE])
+        self._start("meta", [MEMCACHE_PYTHON, "-c", _META_SERVICE])
         _wait_until(self._meta_service_listens, "the MetaService")
         self._start("engine", self._argv)
 

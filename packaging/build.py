@@ -1,8 +1,7 @@
 """Builds the packages: python packaging/build.py [--arch x86_64] [--out dist]
 
-With micromamba on PATH, and run by Python 3.11, the packages carry their own Python. Otherwise they need the Python X.Y that
-runs this from the distribution. Needs the development environment (make setup) and
-what packaging/requirements.txt lists; `make packages` installs both.
+Needs micromamba on PATH, the development environment (make setup) and what packaging/requirements.txt lists;
+`make packages` installs the last two.
 
 SOURCE_DATE_EPOCH is the time written into the packages; without it, the time of the last commit. Two builds of the
 same commit with the same Python are the same, byte for byte.
@@ -17,12 +16,16 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from kvpack import closure, contents, hosts, nfpm, offline, own_python, stage, wheels
+from kvpack import closure, contents, hosts, memcache, nfpm, offline, own_python, stage, wheels
+from kvpack.environments import KVTIERD, MEMCACHE
 from kvpack.licences import MissingLicenceError
 from kvpack.nfpm import Package, Release
+
+from kvtierd.base.installer import MICROMAMBA_PAGE
 
 SOURCE = Path(__file__).resolve().parent.parent
 PLACEHOLDER_MAINTAINER = "kvtierd <kvtierd@example.org>"
@@ -35,6 +38,12 @@ and shows what they do."""
 MINIMAL = """
 This minimal build lacks NumPy, Matplotlib and the other libraries of
 kvtierctl's workload tools."""
+MEMCACHE_PACKAGE = "kvtierd-memcache"
+MEMCACHE_DESCRIPTION = """\
+MemCache and MemFabric with a Python of their own, for the MetaService and
+the pool holders that kvtierd runs."""
+# Each package that carries a Python, and its environment.
+ENVIRONMENTS = {"kvtierd": KVTIERD, MEMCACHE_PACKAGE: MEMCACHE}
 VLLM = "The engine drivers vllm-ascend and vllm-cpu. vLLM itself is not in here."
 SGLANG = """\
 The engine drivers sglang and sglang-cpu, with MemCache as the L3 of the
@@ -65,7 +74,12 @@ def main() -> None:
     )
     parser.add_argument("--sign-with", type=Path, metavar="KEY", help="file with an OpenPGP secret key")
     parser.add_argument("--fast", action="store_true", help="little or no compression: for tests")
-    parser.add_argument("--host-python", action="store_true", help="use the distribution's Python")
+    parser.add_argument(
+        "--memcache",
+        metavar="VERSION",
+        default=memcache.locked_version(),
+        help=f"of {MEMCACHE_PACKAGE}; default: %(default)s",
+    )
     parser.add_argument(
         "--complete", action="store_true", help="add wheels, manual and checksums, for a release"
     )
@@ -77,7 +91,10 @@ def main() -> None:
         )
     architectures = arguments.arch or sorted(wheels.PLATFORMS, reverse=True)
     forms = arguments.form or list(nfpm.FORMS)
-    python_advice = hosts.why_not_own_python(stage.X_Y, wants_host_python=arguments.host_python)
+    if shutil.which("micromamba") is None:
+        parser.error(
+            f"the packages carry a Python that micromamba fetches. Put it on PATH: {MICROMAMBA_PAGE}"
+        )
     os.umask(0o022)
     release = Release(
         version=arguments.package_version or contents.project_version(SOURCE),
@@ -86,12 +103,12 @@ def main() -> None:
         maintainer=arguments.maintainer,
         signing_key=arguments.sign_with.resolve() if arguments.sign_with else None,
         fast=arguments.fast,
-        own_python=python_advice is None,
     )
-    suited_hosts = hosts.describe_hosts(architectures, forms, stage.X_Y, has_own_python=release.own_python)
-    announce_build(release, suited_hosts, python_advice, with_wheels=arguments.complete)
+    suited_hosts = hosts.describe_hosts(architectures, forms)
+    announce_build(release, suited_hosts, with_wheels=arguments.complete)
     with tempfile.TemporaryDirectory(prefix="kvtierd-packages-") as work:
         for index, arch in enumerate(architectures):
+            build_memcache(arguments.memcache, arch, forms, release, Path(work), out, arguments.cache)
             build(arch, forms, release, Path(work), out, arguments.cache, noarch=index == 0)
     if arguments.complete:
         offline.collect_wheels(SOURCE, architectures, out / "wheels", arguments.cache, release.epoch)
@@ -100,15 +117,11 @@ def main() -> None:
         print(f"The release is in {out}. Its README.md says which files a host needs.")
 
 
-def announce_build(
-    release: Release, suited_hosts: str, python_advice: str | None, *, with_wheels: bool
-) -> None:
+def announce_build(release: Release, suited_hosts: str, *, with_wheels: bool) -> None:
     """Says what the result will be good for, while stopping the build still saves its minutes."""
     print(suited_hosts)
-    if python_advice:
-        print(python_advice)
     if with_wheels:
-        print(f"The release's wheels are for Python {stage.X_Y} only.")
+        print(f"The release's wheels are for Python {KVTIERD.x_y} only.")
     if release.maintainer == PLACEHOLDER_MAINTAINER:
         print(f"The packages' maintainer is a placeholder, {PLACEHOLDER_MAINTAINER}, which reaches nobody.")
         print('For packages that you pass on, set KVTIERD_MAINTAINER="Name <address>".')
@@ -128,37 +141,59 @@ def build_time() -> int:
     return int((SOURCE / "CHANGELOG.md").stat().st_mtime)
 
 
+def build_memcache(
+    version: str, arch: str, forms: list[str], release: Release, work: Path, out: Path, cache: Path
+) -> None:
+    """MemCache's package. It has MemCache's version, and kvtierd's in its release, so a later build is an upgrade."""
+    root = work / arch / MEMCACHE_PACKAGE
+    memcache.stage_memcache(root, version, arch, cache)
+    package = Package(
+        MEMCACHE_PACKAGE,
+        arch,
+        "MemCache for kvtierd",
+        MEMCACHE_DESCRIPTION,
+        provides=(MEMCACHE.feature,),
+        licence="MulanPSL-2.0",
+    )
+    own_release = dataclasses.replace(
+        release, version=version, release=f"{release.version}.{release.release}"
+    )
+    write(package, forms, own_release, [root], work, out)
+
+
 def build(
     arch: str, forms: list[str], release: Release, work: Path, out: Path, cache: Path, *, noarch: bool
 ) -> None:
-    """All packages of one architecture, with ``noarch`` also those without machine code."""
-    lock = SOURCE / "requirements.lock"
-    daemon = closure.dependency_closure(["kvtierd"], extras=frozenset({"memcache"}))
-    base = closure.dependency_closure(["kvtierd"], extras=frozenset({"memcache", "workload"}))
-    # The released kvtierd-plugin-refengine has these in site-packages, and dpkg lets no two packages own one path.
-    http = closure.dependency_closure(["aiohttp"]) - {"idna", "typing-extensions"}
+    """The other packages of one architecture, with ``noarch`` also those without machine code."""
+
+    def download(names: Iterable[str]) -> list[Path]:
+        entries = closure.read_lock_entries(SOURCE / "requirements.lock", names)
+        return wheels.download(entries, KVTIERD.x_y, arch, cache) if entries else []
+
+    daemon = closure.dependency_closure(["kvtierd"])
+    base = closure.dependency_closure(["kvtierd"], extras=frozenset({"workload"}))
     root = work / arch / "kvtierd"
-    stage.stage_interpreter(root, arch, cache, own=release.own_python)
+    stage.stage_interpreter(root, KVTIERD, arch, cache)
+    stage.stage_programs(root)
     own = wheels.build([SOURCE], work / "own", release.epoch)
-    libraries = wheels.download(closure.read_lock_entries(lock, daemon - http), arch, cache)
-    pip = wheels.download(closure.read_lock_entries(SOURCE / "packaging/bundled.txt", ["pip"]), arch, cache)
-    stage.stage_distributions(root, [*libraries, *pip, *own], arch)
-    stage.stage_distributions(
-        root,
-        wheels.download(closure.read_lock_entries(lock, http), arch, cache),
-        arch,
-        directory="http-libraries",
-    )
+    libraries = download(daemon - {"uv"})  # it makes MemCache's environment, which here is a package
+    pip = download(["pip"])  # for third parties' plugins
+    stage.stage_distributions(root, KVTIERD, [*libraries, *pip, *own], arch)
+    stage.stage_paths_of_running_units(root)
     contents.stage_system(root, SOURCE, version=release.version, epoch=release.epoch)
     package = Package(
-        "kvtierd", arch, "Node daemon for a tiered KV cache on Ascend hosts", DESCRIPTION, with_scripts=True
+        "kvtierd",
+        arch,
+        "Node daemon for a tiered KV cache on Ascend hosts",
+        DESCRIPTION,
+        with_scripts=True,
+        depends=(MEMCACHE_PACKAGE,),
+        provides=(KVTIERD.feature,),
     )
     workload = work / arch / "workload"
-    stage.stage_distributions(
-        workload, wheels.download(closure.read_lock_entries(lock, base - daemon), arch, cache), arch
-    )
+    stage.stage_distributions(workload, KVTIERD, download(base - daemon), arch)
     # The same name with a lower version: changing to the full package is an upgrade, which stops no engine.
-    # The reference engine uses the full package's NumPy.
+    # Without a pool, the reference engine uses the full package's NumPy.
     minimal = dataclasses.replace(
         package, description=DESCRIPTION + MINIMAL, conflicts=("kvtierd-plugin-refengine",)
     )
@@ -168,23 +203,23 @@ def build(
         write(minimal, forms, lower, [root], work / "minimal", out / "minimal")
         full.result()
     for name, (summary, description) in PLUGINS.items():
-        extra = closure.dependency_closure([f"kvtierd-{name}"]) - base
-        entries = closure.read_lock_entries(lock, extra)
-        # The reference engine's packages were released with the architecture in their names, which scripts rely on.
-        by_arch = bool(entries) or name == "refengine"
+        has_engine = name == "refengine"  # with libraries that have machine code
+        if not has_engine and not noarch:
+            continue
         plugin = Package(
             f"kvtierd-plugin-{name}",
-            arch if by_arch else "noarch",
+            arch if has_engine else "noarch",
             summary,
             description,
             depends_on_base=True,
+            depends=(MEMCACHE.feature,) if has_engine else (),
         )
-        if not by_arch and not noarch:
-            continue
-        own = wheels.build([SOURCE / f"plugins/kvtierd-{name}"], work / f"own-{name}", release.epoch)
-        libraries = wheels.download(entries, arch, cache) if entries else []
+        (wheel,) = wheels.build([SOURCE / f"plugins/kvtierd-{name}"], work / f"own-{name}", release.epoch)
+        libraries = download(closure.dependency_closure([f"kvtierd-{name}"]) - base)
         root = work / arch / plugin.name
-        stage.stage_distributions(root, [*libraries, *own], arch)
+        stage.stage_distributions(root, KVTIERD, [*libraries, wheel], arch)
+        if has_engine:
+            memcache.stage_reference_engine(root, wheel, arch, cache)
         write(plugin, forms, release, [root], work, out)
     write_transitional_gateway(arch, forms, release, work, out)
 
@@ -217,8 +252,8 @@ def write(
             extra, SOURCE, package=package.name, form=form, full_version=release.full_version,
             maintainer=release.maintainer, epoch=release.epoch,
         )  # fmt: skip
-        if release.own_python and package.name == "kvtierd":
-            own_python.link_authorities(extra, form)
+        if environment := ENVIRONMENTS.get(package.name):
+            own_python.link_authorities(extra, environment, form)
         path = nfpm.build_package(
             package, release, form, [*roots, extra], SOURCE / "packaging/scripts", work / "nfpm", out
         )

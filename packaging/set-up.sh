@@ -1,58 +1,75 @@
 #!/bin/bash
-# set-up.sh VENV PYTHON PLUGIN...: installs the checkout and these plugins into VENV. An empty PYTHON lets find-python.sh choose.
-# Nothing is fetched or removed before the machine is known to have all that is needed. Run it in the checkout.
+# set-up.sh VENV PYTHON PLUGIN...: installs the checkout and these plugins into VENV, and MemCache into VENV/memcache.
+# An empty PYTHON lets uv find or fetch the one of .python-version. Run it in the checkout.
 set -eu
 venv=${1:?}
 named_python=$2
-python=$venv/bin/python
 plugins=("${@:3}")
+version=$(<.python-version)
+tools=.cache/uv # an environment of the machine's python3, with uv
+installer=("$tools/bin/python" -I kvtierd/base/installer.py)
+
+fail() {
+    printf '%s\n' "$@" >&2
+    exit 1
+}
 
 refuse_another_directory() {
     if [[ -e $venv && ! -f $venv/pyvenv.cfg && ! -f $venv/.unfinished && -n $(ls -A "$venv") ]]; then
-        echo "$venv is not a virtual environment, so it is left alone. Move it away, or name another place with VENV=." >&2
-        exit 1
+        fail "$venv is not a virtual environment, so it is left alone. Move it away, or name another place with VENV=."
     fi
 }
 
-# Names everything that is missing, so that one round of advice is enough.
-check_machine() {
-    local status=0
-    packaging/check-compiler.sh || status=1
-    if [[ -n $named_python ]]; then
-        python=$(packaging/find-python.sh --named "$named_python") || status=1
-    elif [[ -n $problem ]]; then
-        python=$(packaging/find-python.sh --no-fetch) || status=1
+refuse_another_python() {
+    if [[ -n $named_python && $("$named_python" -V 2>&1) != "Python $version."* ]]; then
+        fail "PYTHON=$named_python is not Python $version. Name another, or let make look for one: make setup PYTHON="
     fi
-    return "$status"
 }
 
-make_venv() {
-    [[ ! -e $venv ]] || echo "$venv is made again, because $problem"
-    mkdir -p "$venv"
-    touch "$venv/.unfinished"
-    rm -rf "${venv:?}"/{.ready,.compiled,.packages-ready,bin,include,lib,lib64,share,pyvenv.cfg}
-    packaging/step.sh "Making $venv with $python" "$python" -I -m venv "$venv"
+# Debian's python3 has neither pip nor ensurepip, unless python3-venv is installed.
+make_tools_environment() {
+    "${named_python:-python3}" -I -c 'import ensurepip, sys; sys.exit(sys.version_info < (3, 9))' 2>/dev/null &&
+        "${named_python:-python3}" -I -m venv "$tools" && return
+    if command -v uv >/dev/null; then
+        uv venv --quiet --no-project --seed --python "$version" "$tools" && return
+    fi
+    if command -v micromamba >/dev/null; then
+        micromamba create --yes --quiet --prefix "./$tools" --override-channels --channel conda-forge "python=$version" pip && return
+    fi
+    fail "make setup needs a python3 of 3.9 or later with its module venv, or uv, or micromamba, and found none." \
+        "On Debian or Ubuntu, run as root: apt install python3-venv"
 }
 
 install_uv() {
-    local pip_install=("$venv/bin/python" -m pip install --progress-bar off --disable-pip-version-check)
-    if ! packaging/step.sh "Installing uv" "${pip_install[@]}" --only-binary :all: --require-hashes -r packaging/uv.txt; then
-        echo "pip could not install uv. A mirror or a directory of wheels needs packaging/uv.txt beside requirements.lock." >&2
-        exit 1
-    fi
+    cmp --quiet packaging/uv.txt "$tools/uv.txt" && "$tools/bin/python" -I -c 'import pip' 2>/dev/null && return
+    rm -rf "$tools"
+    make_tools_environment
+    local pip_install=("$tools/bin/python" -m pip install --progress-bar off --disable-pip-version-check)
+    packaging/step.sh "Installing uv" "${pip_install[@]}" --only-binary :all: --require-hashes -r packaging/uv.txt ||
+        fail "pip could not install uv. A mirror or a directory of wheels needs packaging/uv.txt beside requirements.lock."
+    cp packaging/uv.txt "$tools/uv.txt"
 }
 
-# Beside the installation, which leaves a processor free.
-start_compiling() {
-    "$python" -m compileall -q kvtierd "${plugins[@]/%//src}" >&2 9<&- &
-    compiler=$!
+make_venv() {
+    local python
+    python=${named_python:-$("${installer[@]}" python "$version" ".cache/python-$version")}
+    [[ ! -e $venv ]] || echo "$venv is made again, because $problem"
+    mkdir -p "$venv"
+    touch "$venv/.unfinished"
+    rm -rf "${venv:?}"/{.ready,.compiled,.packages-ready,bin,include,lib,lib64,memcache,memcache-python,share,pyvenv.cfg}
+    packaging/step.sh "Making $venv with $python" "$tools/bin/uv" venv --no-project --allow-existing --python "$python" "$venv"
+    realpath "$venv" >"$venv/.made-at"
 }
 
 install_all() {
-    packaging/step.sh "Installing the libraries" "$venv/bin/python" -I packaging/install.py --require-hashes -r requirements.lock
+    # Beside the installation, which leaves a processor free.
+    "$venv/bin/python" -m compileall -q kvtierd "${plugins[@]/%//src}" >&2 9<&- &
+    local compiler=$!
+    packaging/step.sh "Installing the libraries" "${installer[@]}" install "$venv/bin/python" --require-hashes -r requirements.lock
     # This needs no mirror: the lock has the tools that build them.
-    packaging/step.sh "Installing kvtierd and its plugins" "$venv/bin/uv" pip install --python "$venv/bin/python" \
+    packaging/step.sh "Installing kvtierd and its plugins" "$tools/bin/uv" pip install --python "$venv/bin/python" \
         --no-deps --no-build-isolation --editable=. "${plugins[@]/#/--editable=}"
+    "$venv/bin/python" -I -m kvtierd.memcache.install
     wait "$compiler"
     rm -f "$venv/.unfinished"
     touch "$venv/.ready"
@@ -74,8 +91,7 @@ lock_checkout() {
 }
 
 if [[ $OSTYPE != linux* ]]; then
-    echo "kvtierd and MemCache run only on Linux. Use a Linux container or virtual machine." >&2
-    exit 1
+    fail "kvtierd and MemCache run only on Linux. Use a Linux container or virtual machine."
 fi
 ready_before_lock=$(ready_since)
 lock_checkout
@@ -84,9 +100,8 @@ if [[ -z $problem && $(ready_since) != "$ready_before_lock" ]]; then
     exit 0 # the other set-up has done the work
 fi
 refuse_another_directory
-check_machine
-[[ -n $python ]] || python=$(packaging/find-python.sh)
-start_compiling
-[[ -z $problem ]] || make_venv
+refuse_another_python
+packaging/check-compiler.sh
 install_uv
+[[ -z $problem ]] || make_venv
 install_all

@@ -25,10 +25,10 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: .ci/run
 
-  # The processor of most Ascend hosts, with the newest Python that MemCache has wheels for.
+  # The processor of most Ascend hosts.
   aarch64:
     runs-on: ubuntu-24.04-arm
     timeout-minutes: 30
@@ -39,7 +39,5 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: make test
-        env:
-          PYTHON: python3.13

@@ -23,7 +23,7 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       # With micromamba on PATH, the packages carry their own Python.
       - uses: mamba-org/setup-micromamba@v3
       - run: make release

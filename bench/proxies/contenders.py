@@ -113,7 +113,7 @@ class Contenders(contextlib.ExitStack):
 
     @functools.cached_property
     def _release_python(self) -> str:
-        source = releases.unpack_with_gateway(RELEASE, self._root / "release")
+        source = releases.unpack(RELEASE, self._root / "release")
         return str(releases.install(source, self._root / "environment"))
 
     def _configure(

@@ -6,8 +6,8 @@ import grp
 import os
 import pwd
 import stat
-import sys
 
+from kvtierd.base.memcache_home import is_own_python
 from kvtierd.base.openat import stat_components
 from kvtierd.errors import HostError
 
@@ -86,12 +86,12 @@ def account_for_program(program: str, user: str | None = None) -> Account | None
 
     ``None`` means the current user, and is always the result unless this process runs as root.
 
-    Programs without a directory are found on root's own PATH, and the interpreter that we run in is trusted already.
+    Programs without a directory are found on root's own PATH, and kvtierd's own interpreters are trusted already.
 
     Raises:
         HostError: ``host.no-user``.
     """
-    if os.geteuid() != 0 or user is not None or "/" not in program or program == sys.executable:
+    if os.geteuid() != 0 or user is not None or "/" not in program or is_own_python(program):
         return file_owner(user)
     owner_uid = next((component.st_uid for component in stat_components(program) if component.st_uid), 0)
     try:

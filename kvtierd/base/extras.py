@@ -89,7 +89,7 @@ def _url_hint(url: str, extras: tuple[str, ...], plugin: str) -> str:
 
 
 def _with_extras(project: str, extras: tuple[str, ...]) -> str:
-    return f"{project}[{','.join(extras)}]"
+    return f"{project}[{','.join(extras)}]" if extras else project
 
 
 def _plugin_directory(plugin: str) -> str:

@@ -188,7 +188,6 @@ async def wait_until(condition: Callable[[], object], seconds: float, poll_secon
 
 async def wait_for_event(event: asyncio.Event, seconds: float | None) -> bool:
     """Waits until the event is set, for at most ``seconds`` unless that is ``None``. Returns False on timeout."""
-    # ``asyncio.wait_for`` of Python 3.11 may lose a cancellation.
     try:
         async with asyncio.timeout(seconds):
             await event.wait()

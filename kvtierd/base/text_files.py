@@ -13,7 +13,6 @@ import io
 import itertools
 import json
 import re
-import sys
 import zlib
 from collections.abc import Callable, Generator, Iterator, Mapping
 from pathlib import Path
@@ -45,7 +44,7 @@ class TextFileError(KvtierError):
 
     Attributes:
         kind: ``missing``, ``unreadable``, ``too-large``, ``long-line``, ``encoding`` (binary files too),
-            ``lfs-pointer``, ``damaged``, ``missing-package`` or ``not-json``.
+            ``lfs-pointer``, ``damaged`` or ``not-json``.
         problem: The message without the place, such as "is not UTF-8 text".
         line: Counts from 1; ``None`` if the whole file is meant.
     """
@@ -144,7 +143,8 @@ def _decompress(stored: io.BufferedReader[Any], path: Path) -> Iterator[io.Buffe
         damage = (EOFError, gzip.BadGzipFile, zlib.error)
         data = io.BufferedReader(gzip.GzipFile(fileobj=stored), CHUNK_BYTES)
     elif path.suffix.lower() in {".zst", ".zstd"}:
-        zstd = _import_zstd(path)
+        from compression import zstd
+
         damage = (EOFError, zstd.ZstdError)
         data = io.BufferedReader(zstd.ZstdFile(stored), CHUNK_BYTES)
     try:
@@ -153,20 +153,6 @@ def _decompress(stored: io.BufferedReader[Any], path: Path) -> Iterator[io.Buffe
     except damage as error:
         hint = f"compare its size or checksum with the source; if it is not compressed, take {path.suffix} off its name"
         raise TextFileError(path, "damaged", "is damaged or cut off", why=str(error), hint=hint) from None
-
-
-def _import_zstd(path: Path) -> Any:
-    try:
-        if sys.version_info >= (3, 14):
-            from compression import zstd
-        else:
-            from backports import zstd
-    except ImportError:
-        from kvtierd.base.extras import install_hint
-
-        problem = "is compressed with zstd, which needs the Python package backports.zstd"
-        raise TextFileError(path, "missing-package", problem, hint=install_hint("workload")) from None
-    return zstd
 
 
 def encoding_error(path: Path, error: UnicodeDecodeError, first_line: int) -> TextFileError:
@@ -241,7 +227,7 @@ def parse_json(text: str, path: Path) -> Any:
             hint = f"replace {character!r} (U+{ord(character):04X}) with its ASCII form"
         else:
             hint = "JSON has double quotes, true, false and null, no comments and no comma before ] or }"
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         line = None
         why = "it is nested too deeply or a number is too long"
         hint = "check that it is the right file"
@@ -264,7 +250,7 @@ def json_start(text: str) -> int:
     return 0
 
 
-def read_lines(path: Path, *, max_line_bytes: int = MAX_TEXT_BYTES) -> Generator[tuple[int, str], None, None]:
+def read_lines(path: Path, *, max_line_bytes: int = MAX_TEXT_BYTES) -> Generator[tuple[int, str]]:
     """Yields the number (from 1) and text of each line, without its ending.
 
     Raises ``TextFileError`` as ``open_bytes``, and at a line that is too long or not UTF-8.

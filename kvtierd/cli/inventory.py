@@ -48,16 +48,15 @@ def inventory(
 
 
 async def _take_host_inventory(loaded: Settings | None, pythons: list[str]) -> Inventory:
-    """Probes this host with the interpreters that the settings name; without settings, ``pythons`` or this one."""
-    import sys
-
+    """Probes this host with the interpreters that the settings name; without settings, ``pythons`` or MemCache's own."""
+    from kvtierd.base.memcache_home import default_python
     from kvtierd.host.inventory import take_inventory
     from kvtierd.host.view import HostView
     from kvtierd.node.planning.inputs import inventory_of_this_host
     from kvtierd.plugins import load_plugins
 
     if loaded is None:
-        return await take_inventory(HostView(), python=pythons or [sys.executable])
+        return await take_inventory(HostView(), python=pythons or [default_python()])
     return await inventory_of_this_host(loaded, load_plugins())
 
 

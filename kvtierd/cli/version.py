@@ -7,6 +7,7 @@ import importlib.metadata
 import platform
 
 from kvtierd import __version__
+from kvtierd.base import memcache_home
 from kvtierd.cli.common import JsonOption, SettingsOption, SocketOption, connect, print_json, print_text
 from kvtierd.errors import KvtierError
 
@@ -17,7 +18,7 @@ def version(
     """Show the versions of kvtierctl, the daemon, Python and MemCache.
 
     JSON: kvtierctl, daemon (null when it cannot be reached), python, memcache_hybrid, memfabric_hybrid (null when
-    not installed beside kvtierd; engines may have their own).
+    not in MemCache's own environment; engines may have their own).
     """
     daemon = None
     with contextlib.suppress(KvtierError), connect(settings, socket, any_release=True) as client:
@@ -37,7 +38,5 @@ def version(
 
 
 def _installed_version(distribution: str) -> str | None:
-    try:
-        return importlib.metadata.version(distribution)
-    except importlib.metadata.PackageNotFoundError:
-        return None
+    found = importlib.metadata.distributions(name=distribution, path=[str(memcache_home.SITE_PACKAGES)])
+    return next((each.version for each in found), None)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import sys
 import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from kvtierd.base.memcache_home import default_python
 from kvtierd.base.tasks import suppress_and_log
 from kvtierd.checks import COMMAND_SECONDS, CheckContext, Daemon
 from kvtierd.control.client import ControlClient
@@ -84,7 +84,7 @@ def build_context(
         if settings is None:
             return await take_inventory(
                 view,
-                python=[sys.executable] if is_this_host else [],
+                python=[default_python()] if is_this_host else [],
                 npu_smi_timeout_seconds=COMMAND_SECONDS,
                 python_timeout_seconds=COMMAND_SECONDS,
             )

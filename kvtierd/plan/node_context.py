@@ -232,7 +232,7 @@ class NodeContext:
             has_command = (
                 install is not None and install.problem
             )  # the inventory's problem says how to mend it
-            remedy = "run that command" if has_command else f"{self.python} -m pip install memcache-hybrid"
+            remedy = "do that" if has_command else f"{self.python} -m pip install memcache-hybrid"
             self.remarks.refuse(
                 "memcache.missing",
                 f"MemCache was not found in {self.python}{why}",

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
+from pathlib import Path
 
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.held_since import HeldSince
+from kvtierd.base.memcache_home import default_python
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import suppress_and_log
 from kvtierd.cluster.leadership import ClusterView
@@ -19,6 +20,7 @@ from kvtierd.plan.docker import IMAGE_PYTHON, container_of, exec_argv
 from kvtierd.plan.memcache.batch_limit import raises_batch_limit
 from kvtierd.plan.memcache.crash_purge import memcache_versions_in, why_crash_purges, why_no_gate
 from kvtierd.plan.model import UnitSpec
+from kvtierd.plan.runner.homes import IGNORE_WORKING_DIRECTORY
 from kvtierd.plan.units import ENDPOINT_ID, META_ID
 from kvtierd.pool.client_recovery import ClientRecovery
 from kvtierd.pool.controller import PoolController
@@ -439,16 +441,22 @@ def _why_master_not_joinable(view: ClusterView) -> str:
 def _purge_command(settings: Settings, meta: UnitSpec) -> tuple[str, ...]:
     """Returns the command that purges the pool, with the MetaService's interpreter, emulation or container.
 
-    A MetaService from the run package has no interpreter: then ``[meta] python`` is used, or the daemon's own.
+    A MetaService from the run package has no interpreter: then ``[meta] python`` is used, or its default.
     """
     container = container_of(meta.argv)
     if container is not None:
         tools = make_toolchain(settings)
         python = settings.meta.python or IMAGE_PYTHON
-        inside = exec_argv(
-            tools, name=container[0], variables=("MMC_LOCAL_CONFIG_PATH",), command=(python, purge_script())
-        )
+        command = (python, "-c", _purge_program())
+        inside = exec_argv(tools, name=container[0], variables=("MMC_LOCAL_CONFIG_PATH",), command=command)
         return (*tools.prefix, *inside)
     if meta.argv[-1].endswith("run_meta.py"):
         return (*meta.argv[:-1], purge_script())
-    return (settings.meta.python or sys.executable, purge_script())
+    return (settings.meta.python or default_python(), purge_script())
+
+
+def _purge_program() -> str:
+    """Returns the purge script as text: a container from before an upgrade may have another directory mounted."""
+    path = purge_script()
+    source = Path(path).read_text(encoding="utf-8")
+    return f"{IGNORE_WORKING_DIRECTORY}\n__file__ = {path!r}\nexec({source!r})"

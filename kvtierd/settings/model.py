@@ -305,7 +305,7 @@ class MetaSettings(RunnerSettings):
     python: AbsolutePath | None = Field(
         None,
         description="Python interpreter that has memcache-hybrid, usually that of the engines (inside the image with"
-        " runner docker); default: kvtierd's own, or python3 in an image",
+        " runner docker); default: MemCache's own environment (kvtierd's without a pool), or python3 in an image",
         examples=["/usr/local/python3.11.14/bin/python3"],
     )
     home: AbsolutePath = Field(

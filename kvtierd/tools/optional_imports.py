@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
+from collections.abc import Sequence
 from typing import Any
 
 from kvtierd.base.extras import install_hint
 from kvtierd.errors import WorkloadError
+
+COMPARISON_MODULES = ("matplotlib", "orjson")
 
 
 def import_optional(module: str, purpose: str) -> Any:
@@ -31,6 +34,11 @@ def import_optional(module: str, purpose: str) -> Any:
         ) from None
 
 
+def can_compare() -> bool:
+    """Returns whether the libraries of the demo's comparison are installed."""
+    return not _find_missing(COMPARISON_MODULES)
+
+
 def check_demo_packages(plugin: str, *, comparison: bool) -> None:
     """Raises one error that names all packages that the demo lacks, if any.
 
@@ -41,16 +49,17 @@ def check_demo_packages(plugin: str, *, comparison: bool) -> None:
     Raises:
         WorkloadError: ``workload.missing-package``.
     """
-    modules = ["memcache_hybrid", "memfabric_hybrid"]
-    modules += [f"kvtierd_{plugin}"] if plugin else []
-    modules += ["matplotlib", "orjson"] if comparison else []
-    missing = [name for name in modules if importlib.util.find_spec(name) is None]
-    if missing:
+    missing_plugins = _find_missing([f"kvtierd_{plugin}"] if plugin else [])
+    missing_libraries = _find_missing(COMPARISON_MODULES if comparison else [])
+    if missing := [*missing_plugins, *missing_libraries]:
+        extras = ["workload"] if missing_libraries else []
         raise WorkloadError(
             f"the demo needs Python packages that are not installed: {', '.join(missing)}",
             why="they are optional, since the daemon runs without them",
-            hint=install_hint(
-                "memcache", "workload", plugin=plugin if f"kvtierd_{plugin}" in missing else ""
-            ),
+            hint=install_hint(*extras, plugin=plugin if missing_plugins else ""),
             code="workload.missing-package",
         )
+
+
+def _find_missing(modules: Sequence[str]) -> list[str]:
+    return [name for name in modules if importlib.util.find_spec(name) is None]

@@ -38,14 +38,8 @@ def dependency_closure(roots: Iterable[str], *, extras: frozenset[str] = frozens
     return frozenset(needed)
 
 
-def read_lock_entries(lock: Path, names: Iterable[str]) -> dict[str, str]:
-    """Returns the lock file's entry, with hashes, for each of these distributions.
-
-    Leaves out kvtierd's own distributions, which are built from the checkout. Markers are evaluated for this host.
-
-    Raises:
-        ValueError: a distribution is not in the lock, so what would be built is not what was tested.
-    """
+def read_lock(lock: Path) -> dict[str, str]:
+    """Returns each distribution's entry, with its hashes. Markers are evaluated for this host."""
     entries: dict[str, str] = {}
     for entry in re.split(r"\n(?=\S)", lock.read_text(encoding="utf-8")):
         line = entry.splitlines()[0] if entry.strip() else ""
@@ -55,6 +49,16 @@ def read_lock_entries(lock: Path, names: Iterable[str]) -> dict[str, str]:
         marker = Requirement(line.rstrip("\\ ")).marker
         if marker is None or marker.evaluate():
             entries[canonicalize_name(match[1])] = entry.strip() + "\n"
+    return entries
+
+
+def read_lock_entries(lock: Path, names: Iterable[str]) -> dict[str, str]:
+    """Returns the entries of these distributions, but for kvtierd's own, which are built from the checkout.
+
+    Raises:
+        ValueError: a distribution is not in the lock, so what would be built is not what was tested.
+    """
+    entries = read_lock(lock)
     wanted = {canonicalize_name(n) for n in names} - OWN_DISTRIBUTIONS
     missing = sorted(wanted - entries.keys())
     if missing:

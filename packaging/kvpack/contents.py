@@ -77,9 +77,11 @@ def stage_format(
 
 BUNDLED_LICENCE_NOTES = {
     "kvtierd": "Libraries from the Python package index: each with its own licence, in *.dist-info beside it."
-    " MemCache and MemFabric (memcache_hybrid, memfabric_hybrid) are under the Mulan Permissive Software License v2."
+    " The licences of its Python and of that one's libraries are in /usr/lib/kvtierd/licenses.",
+    "kvtierd-memcache": "MemCache and MemFabric are under the Mulan Permissive Software License v2, in *.dist-info."
     " The file NOTICE beside their licences lists the libraries inside them, of which libzmq is under MPL-2.0."
-    " Where the package has its own Python, the licences of that and its libraries are in /usr/lib/kvtierd/licenses.",
+    " The licences of their Python and of that one's libraries are in /usr/lib/kvtierd/memcache/licenses.",
+    "kvtierd-plugin-refengine": "Libraries from the Python package index: each with its own licence, in *.dist-info.",
 }
 
 

@@ -21,13 +21,15 @@ def dist_info_stem(wheel: Path) -> str:
     return f"{name}-{version}"
 
 
-def add_texts(wheel: Path, target: Path) -> None:
+def add_texts(wheel: Path, target: Path, source: Path | None = None) -> None:
     """Copies the licence texts that the wheel lacks, if any, into the directory ``target``.
+
+    They come from ``source``, by default the wheel's directory in ``ADDED_TEXTS``.
 
     Raises:
         MissingLicenceError: neither the wheel nor ``ADDED_TEXTS`` has a licence text.
     """
-    directory = ADDED_TEXTS / dist_info_stem(wheel)
+    directory = source or ADDED_TEXTS / dist_info_stem(wheel)
     licence = directory / "LICENSE"
     is_added = licence.is_file() and licence.stat().st_size > 0
     if not is_added and not _has_licence(wheel):

@@ -14,7 +14,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from kvpack.stage import X_Y
+from kvpack.environments import KVTIERD
 from kvpack.wheels import GLIBC
 from kvtierd.base import problems, releases
 from kvtierd.daemon import unit_releases
@@ -29,8 +29,6 @@ LIBRARIES = {
         "libz.so.1()(64bit)",
     ),
 }  # fmt: skip
-HOST_PYTHON = {"deb": (f"python{X_Y}",), "rpm": (f"python(abi) = {X_Y}", f"/usr/bin/python{X_Y}")}
-INTERPRETER = f"kvtierd-python{X_Y}"  # kvtierd provides it; the others install into this version's directory
 SCRIPTS = {
     "deb": {
         "preinstall": "deb-preinst",
@@ -67,7 +65,10 @@ class Package:
     description: str
     with_scripts: bool = False
     depends_on_base: bool = False
+    depends: tuple[str, ...] = ()
+    provides: tuple[str, ...] = ()
     conflicts: tuple[str, ...] = ()
+    licence: str = "Apache-2.0"
     section: str = "admin"  # Debian's
 
     def description_text(self) -> str:
@@ -87,7 +88,6 @@ class Release:
     maintainer: str
     signing_key: Path | None = None
     fast: bool = False  # little or no compression, which takes most of a build's time
-    own_python: bool = False
 
     @property
     def full_version(self) -> str:
@@ -152,12 +152,10 @@ def prepare_config(
 
     If several ``roots`` have the same path, the last root wins. nfpm can read the result as JSON, which is YAML too.
     """
-    depends = [*(LIBRARIES[form] if package.arch != "noarch" else ())]
+    depends = [*package.depends, *(LIBRARIES[form] if package.arch != "noarch" else ())]
     if package.depends_on_base:
         base = f"kvtierd (>= {release.version})" if form == "deb" else f"kvtierd >= {release.version}"
-        depends = [base, INTERPRETER, *depends]
-    elif not release.own_python:
-        depends = [*HOST_PYTHON[form], *depends]
+        depends = [base, KVTIERD.feature, *depends]
     signature = {"key_file": str(release.signing_key)} if release.signing_key else None
     config: dict[str, object] = {
         "name": package.name,
@@ -168,10 +166,11 @@ def prepare_config(
         "maintainer": release.maintainer,
         "description": package.description_text(),
         "vendor": "kvtierd",
-        "license": "Apache-2.0",
+        "license": package.licence,
         "section": package.section,
         "priority": "optional",
         "depends": depends,
+        "provides": package.provides,
         "conflicts": package.conflicts,
         "umask": 0o022,
         **({"changelog": str(_write_rpm_changelog(package, release, work))} if form == "rpm" else {}),
@@ -195,7 +194,6 @@ def prepare_config(
         # No dependency on nftables, so that a host without a repository can be upgraded; status then asks for it.
         disk_tools = ["util-linux"] if form == "rpm" else []
         config["recommends"] = ["systemd", "nftables", "ca-certificates", *disk_tools]
-        config["provides"] = [INTERPRETER]
         config["suggests"] = ["smartmontools"]  # not recommended: installing it starts a daemon
         config["scripts"] = {
             event: str(_write_maintainer_script(scripts, name, form, work))

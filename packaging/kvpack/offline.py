@@ -10,12 +10,15 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from kvpack import closure, licences, manual, nfpm, stage, wheels
+from kvpack.environments import KVTIERD, MEMCACHE
+from kvtierd.memcache.install import LOCK as MEMCACHE_LOCK
 
 CHECKSUMS = "SHA256SUMS"
 # Which hosts need each package, by its directory and name.
 NEEDED_BY = {
     "kvtierd": "every host",
     "minimal/kvtierd": "instead of that file, a host that runs neither the demo nor the workload tools",
+    "kvtierd-memcache": "every host",
     "kvtierd-plugin-vllm": "a host that runs vLLM",
     "kvtierd-plugin-sglang": "a host that runs SGLang",
     "kvtierd-plugin-refengine": "a host that runs `kvtierctl demo`",
@@ -24,7 +27,7 @@ NEEDED_BY = {
 
 
 def collect_wheels(source: Path, architectures: Sequence[str], out: Path, cache: Path, epoch: int) -> None:
-    """Puts kvtierd, its plugins and the libraries of all extras into ``out``, for this version of Python.
+    """Puts kvtierd, its plugins and the libraries of all extras into ``out``, and those of MemCache's environment.
 
     The architectures share the directory, since pip chooses by a wheel's name. Missing licence texts go beside the
     wheels, which so keep the hashes that their makers published.
@@ -36,7 +39,9 @@ def collect_wheels(source: Path, architectures: Sequence[str], out: Path, cache:
         source / "requirements.lock", closure.dependency_closure(closure.OWN_DISTRIBUTIONS, extras=extras)
     )
     for arch in architectures:
-        for wheel in wheels.download(libraries, arch, cache):
+        own = wheels.download(libraries, KVTIERD.x_y, arch, cache)
+        of_memcache = wheels.download(closure.read_lock(MEMCACHE_LOCK), MEMCACHE.x_y, arch, cache)
+        for wheel in (*own, *of_memcache):
             shutil.copyfile(wheel, out / wheel.name)
     for wheel in sorted(out.glob("*.whl")):
         licences.add_texts(wheel, out / "licenses" / licences.dist_info_stem(wheel))
@@ -55,7 +60,11 @@ def write_documents(source: Path, out: Path, release: nfpm.Release, hosts: str) 
     ]
     template = string.Template((source / "packaging/release-readme.md.tmpl").read_text(encoding="utf-8"))
     text = template.substitute(
-        version=release.full_version, hosts=hosts, tables="\n\n".join(tables), python=stage.X_Y
+        version=release.full_version,
+        hosts=hosts,
+        tables="\n\n".join(tables),
+        python=KVTIERD.x_y,
+        memcache_python=MEMCACHE.x_y,
     )
     stage.write_text(out / "README.md", text)
 

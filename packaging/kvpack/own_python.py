@@ -1,4 +1,4 @@
-"""Stages conda-forge's Python, so that the packages need none of the host's. As a program, it renews the pins."""
+"""Stages conda-forge's Pythons, so that the packages need none of the host's. As a program, it renews the pins."""
 
 from __future__ import annotations
 
@@ -15,19 +15,30 @@ from typing import Any
 
 from packaging.version import Version
 
+from kvpack.environments import KVTIERD, MEMCACHE, Environment
 from kvpack.wheels import GLIBC
-from kvtierd.base.extras import PACKAGE_PREFIX
 
-X_Y = "3.11"
 LOCK = Path(__file__).resolve().parent.parent / "python.lock"
 PLATFORMS = {"x86_64": "linux-64", "aarch64": "linux-aarch64"}
 # The packages whose libraries the kept modules load. The C and C++ libraries are the host's, as for the NPU's driver.
-PACKAGES = ("python", "bzip2", "libexpat", "libffi", "liblzma", "libsqlite", "libuuid", "libzlib", "openssl")
+PACKAGES = (
+    "python",
+    "bzip2",
+    "libexpat",
+    "libffi",
+    "liblzma",
+    "libmpdec",
+    "libsqlite",
+    "libuuid",
+    "libzlib",
+    "openssl",
+    "zstd",
+)
 # For terminals, windows, compiling against Python, and its own tests.
 NOT_KEPT = (
-    "site-packages", "__pycache__", "test", "tests", "idlelib", "tkinter", "turtle*", "ensurepip", "lib2to3", "venv",
-    "pydoc_data", "config-3*", "*.orig", "_sysconfigdata_*conda*", "_tkinter*", "readline.*", "_curses*", "nis.*",
-    "_crypt.*", "_test*", "_ctypes_test*", "xx*", "_xx*", "*.exe", "fetch_macholib*",
+    "site-packages", "__pycache__", "test", "tests", "idlelib", "tkinter", "turtle*", "ensurepip", "venv",
+    "pydoc_data", "config-3*", "*.orig", "_sysconfigdata_*conda*", "_tkinter*", "readline.*", "_curses*",
+    "_test*", "_ctypes_test*", "xx*", "_xx*", "*.exe", "fetch_macholib*",
 )  # fmt: skip
 # Where each family of distributions keeps its certificate authorities, by the name under which OpenSSL looks here.
 AUTHORITIES = {
@@ -35,20 +46,21 @@ AUTHORITIES = {
     "rpm": {"cert.pem": "/etc/pki/tls/certs/ca-bundle.crt", "certs": "/etc/pki/tls/certs"},
 }
 _CHANNEL = ("--override-channels", "--channel", "conda-forge")
-HEADER = "# The Python in the packages, from conda-forge: platform, name, version, build, SHA-256. See README.md.\n"
+HEADER = "# The Pythons in the packages, from conda-forge: platform, Python, name, version, build, SHA-256. See README.md.\n"
 
 
-def stage(root: Path, arch: str, cache: Path) -> None:
+def stage(root: Path, environment: Environment, arch: str, cache: Path) -> None:
     """Copies the pinned Python under ``root``: interpreter, standard library, their shared objects and licences.
 
     Downloads the packages into ``cache`` first if needed.
     """
-    source, home = _ensure_pinned_environment(arch, cache), root / PACKAGE_PREFIX.lstrip("/")
-    library = f"lib/python{X_Y}"
+    source = _ensure_pinned_environment(environment, arch, cache)
+    home = root / environment.home
+    library = f"lib/python{environment.x_y}"
     shutil.copytree(
         source / library, home / library, ignore=shutil.ignore_patterns(*NOT_KEPT), dirs_exist_ok=True
     )
-    waiting = [Path(shutil.copy(source / f"bin/python{X_Y}", home / "bin"))]
+    waiting = [Path(shutil.copy(source / f"bin/python{environment.x_y}", home / "bin"))]
     waiting += (home / library / "lib-dynload").glob("*.so")
     while waiting:
         # The names that a file loads are among its strings, whatever its architecture.
@@ -64,34 +76,34 @@ def stage(root: Path, arch: str, cache: Path) -> None:
     shutil.copytree(source / "licenses", home / "licenses")
 
 
-def link_authorities(root: Path, form: str) -> None:
+def link_authorities(root: Path, environment: Environment, form: str) -> None:
     """Links the host's certificate authorities under ``root``, so that the bundled OpenSSL trusts them."""
-    directory = root / PACKAGE_PREFIX.lstrip("/") / "ssl"
+    directory = root / environment.home / "ssl"
     directory.mkdir(parents=True)
     for name, target in AUTHORITIES[form].items():
         # Relative: nfpm would look at an absolute target on the building machine, and pack a directory for it.
-        (directory / name).symlink_to(f"../../../..{target}")
+        (directory / name).symlink_to(os.path.relpath(target, f"{environment.prefix}/ssl"))
 
 
-def read_pins(arch: str) -> list[list[str]]:
-    """Returns name, version, build and hash of each package that python.lock pins for the architecture."""
+def read_pins(x_y: str, arch: str) -> list[list[str]]:
+    """Returns name, version, build and hash of each package that python.lock pins for this Python and architecture."""
     rows = [line.split() for line in LOCK.read_text(encoding="ascii").splitlines()]
-    return [row[1:] for row in rows if row[:1] == [PLATFORMS[arch]]]
+    return [row[2:] for row in rows if row[:2] == [PLATFORMS[arch], x_y]]
 
 
-def _ensure_pinned_environment(arch: str, cache: Path) -> Path:
+def _ensure_pinned_environment(environment: Environment, arch: str, cache: Path) -> Path:
     """Returns a directory in ``cache`` with the pinned packages, unpacked for their final path.
 
     Downloads the packages, unless a directory for the same pins is complete. Raises ``ValueError`` if a downloaded
     package's hash differs from the pin.
     """
-    pinned = read_pins(arch)
+    pinned = read_pins(environment.x_y, arch)
     prefix = cache.resolve() / f"python-{arch}-{hashlib.sha256(str(pinned).encode()).hexdigest()[:16]}"
     if not (prefix / ".complete").exists():
         shutil.rmtree(prefix, ignore_errors=True)
         specs = [f"{name}={version}={build}" for name, version, build, _ in pinned]
         _run_micromamba_create(
-            prefix, arch, ["--no-deps", "--no-pyc", "--relocate-prefix", PACKAGE_PREFIX, *specs]
+            prefix, arch, ["--no-deps", "--no-pyc", "--relocate-prefix", environment.prefix, *specs]
         )
         for name, version, build, sha256 in pinned:
             record = json.loads((prefix / f"conda-meta/{name}-{version}-{build}.json").read_bytes())
@@ -141,17 +153,22 @@ def _search_sqlite_spec(platform: str) -> str:
     return f"libsqlite={newest['version']}={newest['build']}"
 
 
+def _find_newest_pins(x_y: str, arch: str) -> list[str]:
+    platform = PLATFORMS[arch]
+    specs = [f"python={x_y}", _search_sqlite_spec(platform)]
+    with tempfile.TemporaryDirectory() as directory:
+        answer = _run_micromamba_create(Path(directory, "python"), arch, ["--dry-run", *specs])
+    found = {package["name"]: package for package in answer["actions"]["LINK"]}
+    rows = [[found[name][key] for key in ("name", "version", "build", "sha256")] for name in PACKAGES]
+    return [f"{platform} {x_y} {' '.join(row)}\n" for row in rows]
+
+
 def renew_pins() -> None:
-    """Rewrites python.lock with conda-forge's newest Python 3.11 and the matching libraries."""
+    """Rewrites python.lock with conda-forge's newest builds of both Pythons and the matching libraries."""
     lines = [HEADER]
-    for arch, platform in PLATFORMS.items():
-        with tempfile.TemporaryDirectory() as directory:
-            answer = _run_micromamba_create(
-                Path(directory, "python"), arch, ["--dry-run", f"python={X_Y}", _search_sqlite_spec(platform)]
-            )
-        found = {package["name"]: package for package in answer["actions"]["LINK"]}
-        rows = [[found[name][key] for key in ("name", "version", "build", "sha256")] for name in PACKAGES]
-        lines += [f"{platform} {' '.join(row)}\n" for row in rows]
+    for arch in PLATFORMS:
+        for environment in (KVTIERD, MEMCACHE):
+            lines += _find_newest_pins(environment.x_y, arch)
     LOCK.write_text("".join(lines), encoding="ascii")
 
 

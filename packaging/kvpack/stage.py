@@ -1,8 +1,4 @@
-"""Stages the Python environment of a package under a root directory.
-
-The bundled interpreter directory is a virtual environment at its final path, /usr/lib/kvtierd. It has its own Python
-(``own_python``), or else ``bin/python`` links to the distribution's Python X.Y.
-"""
+"""Stages a package's Python environment, or what it adds to one, under a root directory."""
 
 from __future__ import annotations
 
@@ -10,16 +6,13 @@ import gzip
 import os
 import shutil
 import subprocess
-import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from kvpack import licences, own_python, wheels
-from kvtierd.base.extras import LOCAL_PLUGINS, PACKAGE_PREFIX
+from kvpack.environments import KVTIERD, Environment
+from kvtierd.base.extras import LOCAL_PLUGINS
 
-HOME = PACKAGE_PREFIX.lstrip("/")
-X_Y = f"{sys.version_info.major}.{sys.version_info.minor}"
-SITE = f"{HOME}/lib/python{X_Y}/site-packages"
 # Where other packages and the administrator put plugins; both may be missing.
 PLUGIN_DIRECTORIES = ("/usr/lib/kvtierd/plugins", LOCAL_PLUGINS)
 PROGRAMS = {"kvtierctl": "kvtierd.cli", "kvtierd": "kvtierd.daemon"}
@@ -39,51 +32,71 @@ SOURCES = frozenset({".c", ".h", ".hpp", ".pyx", ".pxd", ".pxi", ".in", ".cc", "
 NOT_KEPT_OF_METADATA = ("RECORD", "direct_url.json", "REQUESTED", "INSTALLER")
 
 
-def stage_interpreter(root: Path, arch: str, cache: Path, *, own: bool) -> None:
-    """Creates the empty virtual environment under ``root``, the launchers, and their links on PATH.
-
-    With ``own``, bundles a Python; otherwise links to the distribution's.
-    """
-    home = root / HOME
+def stage_interpreter(root: Path, environment: Environment, arch: str, cache: Path) -> None:
+    """Creates the empty virtual environment, with its Python, under ``root``."""
+    home = root / environment.home
     (home / "bin").mkdir(parents=True)
-    (root / SITE).mkdir(parents=True)
-    if own:
-        own_python.stage(root, arch, cache)
-        _normalize_file_modes(home)
-    # With its own Python too: that keeps users' site directories out.
-    base = f"{PACKAGE_PREFIX}/bin" if own else "/usr/bin"
-    (home / "pyvenv.cfg").write_text(
-        f"home = {base}\ninclude-system-site-packages = false\nversion = {X_Y}\n", encoding="ascii"
-    )
-    (home / "bin" / "python").symlink_to(f"python{X_Y}" if own else f"../../../bin/python{X_Y}")
+    (root / environment.site).mkdir(parents=True)
+    own_python.stage(root, environment, arch, cache)
+    _normalize_file_modes(home)
+    # This keeps users' site directories out.
+    settings = f"home = {environment.prefix}/bin\ninclude-system-site-packages = false\nversion = {environment.x_y}\n"
+    write_text(home / "pyvenv.cfg", settings)
+    (home / "bin" / "python").symlink_to(f"python{environment.x_y}")
     (home / "bin" / "python3").symlink_to("python")
+    # Also in MemCache's environment, where a plugin's engine runs unless it names a python.
+    write_text(root / environment.site / "kvtierd-plugins.pth", "\n".join(PLUGIN_DIRECTORIES) + "\n")
+
+
+def stage_programs(root: Path) -> None:
+    """Creates kvtierd's launchers, and their links on PATH."""
+    home = root / KVTIERD.home
     for name, module in PROGRAMS.items():
-        program = home / "bin" / name
-        program.write_text(LAUNCHER.format(module=module), encoding="ascii")
-        program.chmod(0o755)
+        write_text(home / "bin" / name, LAUNCHER.format(module=module), 0o755)
     _create_symlink(root / "usr/bin/kvtierctl", "../lib/kvtierd/bin/kvtierctl")
     _create_symlink(root / "usr/sbin/kvtierd", "../lib/kvtierd/bin/kvtierd")
-    (root / SITE / "kvtierd-plugins.pth").write_text("\n".join(PLUGIN_DIRECTORIES) + "\n", encoding="ascii")
 
 
-def stage_distributions(root: Path, files: Sequence[Path], arch: str, *, directory: str = "") -> None:
+def stage_paths_of_running_units(root: Path) -> None:
+    """Keeps the command that systemd runs when a holder of 0.7.0 stops, which ends its user's access to the disks.
+
+    This goes when ``PREVIOUS_RELEASE`` is later than 0.7.0.
+    """
+    home = root / KVTIERD.home
+    script = "kvtierd/units/systemd/disk_access.py"
+    old_script = home / "lib/python3.11/site-packages" / script
+    _create_symlink(home / "bin/python3.11", f"python{KVTIERD.x_y}")
+    _create_symlink(old_script, os.path.relpath(root / KVTIERD.site / script, old_script.parent))
+
+
+def stage_distributions(
+    root: Path,
+    environment: Environment,
+    files: Sequence[Path],
+    arch: str,
+    *,
+    directory: str = "",
+    licence_texts: Mapping[str, Path] | None = None,
+) -> None:
     """Unpacks, cleans and compiles wheels, and adds missing licences.
 
     Drops the wheels' programs. Raises ``MissingLicenceError`` if no licence text is found for a wheel.
 
     A ``directory`` is one below site-packages, and gets a .pth file that puts it on the import path.
+    ``licence_texts`` has, by the name in a wheel's file name, another place for the texts that it lacks.
     """
-    site = root / SITE / directory
+    site = root / environment.site / directory
     if directory:
-        write_text(root / SITE / f"{directory}.pth", f"{directory}\n")
-    wheels.install(files, site, arch)
+        write_text(root / environment.site / f"{directory}.pth", f"{directory}\n")
+    wheels.install(files, site, environment.x_y, arch)
     for wheel in files:
-        licences.add_texts(wheel, site / f"{licences.dist_info_stem(wheel)}.dist-info/licenses")
+        stem = licences.dist_info_stem(wheel)
+        source = (licence_texts or {}).get(stem.partition("-")[0])
+        licences.add_texts(wheel, site / f"{stem}.dist-info/licenses", source)
     shutil.rmtree(site / "bin", ignore_errors=True)  # programs of libraries: none of them is kvtierd's
     _remove_unneeded_files(site)
     _normalize_file_modes(site)
-    library = root / HOME / "lib"  # includes the standard library of a bundled Python
-    _compile_bytecode(root, site if directory else library)
+    _compile_bytecode(root, environment)
 
 
 def _remove_unneeded_files(site: Path) -> None:
@@ -115,14 +128,14 @@ def _normalize_file_modes(site: Path) -> None:
         path.chmod(0o755 if program else 0o644)
 
 
-def _compile_bytecode(root: Path, directory: Path) -> None:
-    """Compiles ``directory`` to unchecked bytecode, since packaging changes the mtimes of the sources.
+def _compile_bytecode(root: Path, environment: Environment) -> None:
+    """Compiles all staged modules to unchecked bytecode, since packaging changes the mtimes of the sources.
 
     ``root`` is only stripped from the source paths that the bytecode records.
     """
     subprocess.run(
-        [sys.executable, "-m", "compileall", "-q", "-f", "--invalidation-mode", "unchecked-hash",
-         "-s", str(root), "-p", "/", str(directory)],
+        [environment.compiler, "-m", "compileall", "-q", "-f", "--invalidation-mode", "unchecked-hash",
+         "-s", str(root), "-p", "/", str(root / environment.home / "lib")],
         check=True,
         env={**os.environ, "PYTHONHASHSEED": "0"},
     )  # fmt: skip

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -19,22 +20,14 @@ SOURCE_ONLY = frozenset({"sdnotify"})  # pure Python; PyPI has no wheel of it
 SOURCE_ONLY_EPOCH = 315532800  # the time in their wheels: 1980, the earliest that a zip file can hold
 
 
-def target_options(arch: str) -> list[str]:
-    """Returns pip's options for a target with this architecture and the running version of Python."""
-    version = f"{sys.version_info.major}.{sys.version_info.minor}"
-    options = [
-        "--implementation",
-        "cp",
-        "--python-version",
-        version,
-        "--abi",
-        f"cp{version.replace('.', '')}",
-    ]
+def target_options(x_y: str, arch: str) -> list[str]:
+    """Returns pip's options for a target with this version of Python and this architecture."""
+    options = ["--implementation", "cp", "--python-version", x_y, "--abi", f"cp{x_y.replace('.', '')}"]
     options += ["--abi", "abi3", "--abi", "none"]
     return options + [word for name in PLATFORMS[arch] for word in ("--platform", name)]
 
 
-def download(entries: Mapping[str, str], arch: str, cache: Path) -> list[Path]:
+def download(entries: Mapping[str, str], x_y: str, arch: str, cache: Path) -> list[Path]:
     """Downloads the wheels of these lock entries into ``cache``, unless already there, and returns their paths.
 
     The wheels of ``SOURCE_ONLY`` are built from source.
@@ -43,19 +36,28 @@ def download(entries: Mapping[str, str], arch: str, cache: Path) -> list[Path]:
         subprocess.CalledProcessError: pip says why, for example a hash that differs.
     """
     key = hashlib.sha256("".join(entries.values()).encode()).hexdigest()[:16]
-    directory = cache / f"wheels-{arch}-{sys.version_info.major}.{sys.version_info.minor}-{key}"
+    directory = cache / f"wheels-{arch}-{x_y}-{key}"
     done = directory / ".complete"
     if not done.exists():
         directory.mkdir(parents=True, exist_ok=True)
         ready = {name: text for name, text in entries.items() if name not in SOURCE_ONLY}
         _run_pip("download", *_write_requirements(ready, directory), "--dest", str(directory), "--only-binary", ":all:",
-             *target_options(arch))  # fmt: skip
+             *target_options(x_y, arch))  # fmt: skip
         source = {name: text for name, text in entries.items() if name in SOURCE_ONLY}
         if source:
             # pip's cache may hold a wheel that was built at another time, or by other tools.
             options = ["--wheel-dir", str(directory), "--no-build-isolation", "--no-cache-dir"]
             _run_pip("wheel", *_write_requirements(source, directory), *options, epoch=SOURCE_ONLY_EPOCH)
         done.touch()
+    return sorted(directory.glob("*.whl"))
+
+
+def download_unlocked(requirements: Sequence[str], x_y: str, arch: str, cache: Path) -> list[Path]:
+    """Downloads these requirements and their dependencies anew, and returns the wheels' paths."""
+    directory = cache / f"wheels-{arch}-{x_y}-unlocked"
+    shutil.rmtree(directory, ignore_errors=True)
+    options = ["--dest", str(directory), "--only-binary", ":all:", *target_options(x_y, arch)]
+    _run_pip("download", *options, *requirements)
     return sorted(directory.glob("*.whl"))
 
 
@@ -78,11 +80,19 @@ def build(projects: Sequence[Path], directory: Path, epoch: int) -> list[Path]:
     return sorted(directory.glob("*.whl"))
 
 
-def install(wheels: Sequence[Path], site: Path, arch: str) -> None:
+def install(wheels: Sequence[Path], site: Path, x_y: str, arch: str) -> None:
     """Unpacks wheels into a site directory."""
     if wheels:
-        _run_pip("install", "--no-deps", "--no-index", "--no-compile", "--target", str(site), "--only-binary", ":all:",
-             *target_options(arch), *map(str, wheels))  # fmt: skip
+        # The reference engine's wheel is made for kvtierd's Python, and also goes into MemCache's.
+        options = [
+            "--ignore-requires-python",
+            "--no-deps",
+            "--no-index",
+            "--no-compile",
+            "--only-binary",
+            ":all:",
+        ]
+        _run_pip("install", *options, "--target", str(site), *target_options(x_y, arch), *map(str, wheels))
 
 
 def _write_requirements(entries: Mapping[str, str], directory: Path) -> list[str]:

@@ -6,7 +6,6 @@ import ctypes.util
 import os
 import shutil
 import subprocess
-import sys
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -57,9 +56,6 @@ def _has_history() -> bool:
 
 AS_ROOT = Condition(lambda: os.geteuid() == 0, "needs root")
 HISTORY = Condition(_has_history, "needs the releases' commits: clone with git, or git fetch --unshallow")
-GUEST_PYTHON = Condition(
-    lambda: sys.version_info[:2] == (3, 11), "needs the guest's Python, 3.11: make setup PYTHON=python3.11"
-)
 OUTSIDE_TMP = Condition(
     lambda: not (ROOT.is_relative_to("/tmp") or ROOT.is_relative_to("/var/tmp")),
     "needs a checkout outside /tmp and /var/tmp, which a service's PrivateTmp hides",

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from tests.check.requirements import AS_ROOT, GUEST_PYTHON, HISTORY, MICROMAMBA, OUTSIDE_TMP, Requirement
+from tests.check.requirements import AS_ROOT, HISTORY, MICROMAMBA, OUTSIDE_TMP, Requirement
 
 MIN_DEADLINE_MINUTES = 45  # an empty cache is filled within the deadline
 DEADLINE_FACTOR = 3
@@ -70,7 +70,7 @@ OVERLOAD_TEST = "tests/cluster/test_gate_overload_real.py"
 FAULT_SEEDS = "897 2742"
 NAMESPACES = (AS_ROOT, "ip", "nft")
 RELEASES = (HISTORY, "git")
-GUEST = (AS_ROOT, GUEST_PYTHON, "mmdebstrap", "systemd-nspawn", *RELEASES)
+GUEST = (AS_ROOT, MICROMAMBA, "mmdebstrap", "systemd-nspawn", *RELEASES)
 PACKAGE_TOOLS = ("ip", "runc", "rpm", "rpmlint", "lintian", "debsig-verify", "gpg", "ar")
 
 BY_FILE = "--dist loadfile"  # the tests of a file share nodes and guests
@@ -111,7 +111,7 @@ STAGES = (
         Level.CHECK,
         13,
         ("make packages-for-tests",),
-        requirements=(GUEST_PYTHON, "git"),
+        requirements=(MICROMAMBA, "git"),
         runs_beside="monitoring",
     ),
     Stage(
@@ -177,7 +177,7 @@ STAGES = (
         10,
         ("make setup-packages", f"pytest -n 3 {BY_FILE} {SYSTEMD_TESTS}"),
         ("systemd",),
-        (*GUEST, OUTSIDE_TMP, MICROMAMBA),
+        (*GUEST, OUTSIDE_TMP),
     ),
     Stage(
         "host",
@@ -197,7 +197,7 @@ STAGES = (
         14,
         ("make setup-packages", f"pytest -n 2 {BY_FILE} tests/packaging"),
         ("packaging",),
-        (AS_ROOT, GUEST_PYTHON, MICROMAMBA, "mmdebstrap", *PACKAGE_TOOLS),
+        (AS_ROOT, MICROMAMBA, "mmdebstrap", *PACKAGE_TOOLS),
     ),
     # One test at a time, since they bound the time that a request takes.
     Stage(
@@ -229,7 +229,7 @@ STAGES = (
         "guide",
         Level.RELEASE,
         21,
-        ("make setup-engines", "pytest -n 2 --dist loadscope tests/guide"),
+        ("make setup-engines", "python tests/versions/wheels.py", "pytest -n 2 --dist loadscope tests/guide"),
         ("guide",),
         ("g++",),
     ),
@@ -252,7 +252,7 @@ STAGES = (
         22,
         ("make test-aarch64",),
         ("aarch64",),
-        (AS_ROOT, GUEST_PYTHON, "mmdebstrap", "qemu-system-aarch64", "cpio"),
+        (AS_ROOT, MICROMAMBA, "mmdebstrap", "qemu-system-aarch64", "cpio"),
         runs_beside="memcache",
     ),
     Stage(

@@ -5,7 +5,7 @@ import sys
 import pytest
 
 from tests.support.cluster_lab import STATIC, Cluster
-from tests.support.releases import CHECKOUT, install, unpack_with_gateway
+from tests.support.releases import CHECKOUT, install, unpack
 from tests.support.waiting import wait_until
 
 
@@ -23,7 +23,7 @@ class MixedCluster(Cluster):
     def start_release(self, name, release):
         """Installs a release on the node, and starts its daemon anew."""
         if release not in self._sources:
-            self._sources[release] = unpack_with_gateway(release, self._directory / release)
+            self._sources[release] = unpack(release, self._directory / release)
         node = self[name]
         python = install(self._sources[release], self._directory / name)
         if node.alive:

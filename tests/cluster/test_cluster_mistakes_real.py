@@ -14,7 +14,7 @@ from tests.etcd.etcd_drivers import checked_version
 from tests.support.cluster_lab import LEASE, STATIC, Cluster, hits
 from tests.support.demo_node import kvtierctl
 from tests.support.etcd_lab import Etcd, found
-from tests.support.releases import CHECKOUT, install
+from tests.support.interpreters import memcache_python_with
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
@@ -253,7 +253,7 @@ def test_a_renamed_host_keeps_its_engine_and_rejoins():
 
 
 def test_followers_name_why_the_masters_interpreter_cannot_run_the_meta_service(tmp_path):
-    python = install(CHECKOUT, tmp_path / "python")
+    python = str(memcache_python_with(tmp_path / "python"))
     (site,) = (tmp_path / "python").glob("lib/python*/site-packages")
     (site / "broken_meta.py").write_text(BROKEN_META)
     (site / "broken_meta.pth").write_text("import broken_meta\n")

@@ -42,7 +42,7 @@ class TwoClients(RefengineDriver):
 
     def launch(self, context):
         launch = super().launch(context)
-        return launch.model_copy(update={"argv": (sys.executable, "-c", PARENT, *launch.argv), "clients": 2})
+        return launch.model_copy(update={"argv": (context.python, "-c", PARENT, *launch.argv), "clients": 2})
 
 
 @hookimpl

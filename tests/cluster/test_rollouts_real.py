@@ -13,8 +13,8 @@ from tests.cluster.careless_plugin import CARELESS, install_careless_plugin, log
 from tests.cluster.mixed_cluster import MixedCluster
 from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.demo_node import kvtierctl
+from tests.support.interpreters import memcache_python_with
 from tests.support.nodes import RealNode
-from tests.support.releases import CHECKOUT, install
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
@@ -135,7 +135,7 @@ def test_a_halt_outlasts_another_edit_and_the_removal_of_the_failed_host():
 
 
 def test_a_bad_interpreter_costs_the_pool_one_unit(tmp_path):
-    python = install(CHECKOUT, tmp_path / "python")
+    python = str(memcache_python_with(tmp_path / "python"))
     (site,) = (tmp_path / "python").glob("lib/python*/site-packages")
     (site / "broken_pool.py").write_text(BROKEN_POOL)
     (site / "broken_pool.pth").write_text("import broken_pool\n")

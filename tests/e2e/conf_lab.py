@@ -18,6 +18,7 @@ from kvtierd.emulator.memory import cleanup
 from kvtierd.mmc_conf.files import check_content
 from kvtierd.mmc_conf.problems import ConfProblem, PathInfo
 from tests.e2e.conf_cases import FINE, HARM, MISREAD, REFUSED, Case, text
+from tests.support.interpreters import MEMCACHE_PYTHON
 
 VERSION = "1.3.0"
 ANSWER_SECONDS = 60.0
@@ -49,7 +50,7 @@ class Oracle:
         self.link.symlink_to(self.logs)
         self.errors = (root / "stderr").open("wb")
         argv = [sys.executable, "-m", "kvtierd.emulator.launch", "--root", str(root / "emulation"), "--"]
-        argv += [sys.executable, str(Path(__file__).with_name("conf_oracle.py")), str(self.directory)]
+        argv += [MEMCACHE_PYTHON, str(Path(__file__).with_name("conf_oracle.py")), str(self.directory)]
         self.process = subprocess.Popen(
             argv,
             stdin=subprocess.PIPE,

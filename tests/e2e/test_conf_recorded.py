@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.metadata
 import json
 
 import pytest
@@ -10,6 +9,7 @@ import pytest
 from tests.e2e.conf_cases import ALL_CASES, FINE, REFUSED
 from tests.e2e.conf_lab import RECORDS, VERSION, Oracle, assert_as_listed, differences, real_outcome
 from tests.e2e.conf_lab import oracle as oracle  # noqa: PLC0414 - a fixture
+from tests.support.interpreters import memcache_distribution
 
 
 def recorded(*, generated: bool) -> dict[tuple[str, bytes], str]:
@@ -37,7 +37,7 @@ def test_generated_files(kind: str) -> None:
 
 @pytest.mark.real
 def test_the_installed_memcache_still_agrees(oracle: Oracle) -> None:
-    assert importlib.metadata.version("memcache-hybrid") == VERSION
+    assert memcache_distribution("memcache-hybrid").version == VERSION
     for case in ALL_CASES:
         if case.name in {"plain", "https", "protocol in capitals"}:
             assert_as_listed(case, real_outcome(case, oracle))

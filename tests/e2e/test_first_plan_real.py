@@ -2,13 +2,13 @@
 
 import contextlib
 import json
-import sys
 
 import pytest
 
 from kvtierd.cli import main
 from kvtierd.errors import KvtierError
 from tests.support.demo_node import kvtierctl, told, units
+from tests.support.interpreters import MEMCACHE_PYTHON
 from tests.support.nodes import RealNode
 from tests.support.waiting import wait_until
 
@@ -30,7 +30,7 @@ def is_planning(node):
 @pytest.fixture
 def planning_node(tmp_path):
     python = tmp_path / "python"
-    python.write_text(SLOW_PYTHON.format(python=sys.executable))
+    python.write_text(SLOW_PYTHON.format(python=MEMCACHE_PYTHON))
     python.chmod(0o755)
     with RealNode({"meta": {"python": python}}, wait=False) as node:
         wait_until(lambda: is_planning(node))

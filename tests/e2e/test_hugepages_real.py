@@ -79,7 +79,7 @@ def test_reserve_on_one_numa_node(files: HugepageFiles, tmp_path: Path) -> None:
 
 
 def test_pages_that_a_process_maps_are_kept_on_release(files: HugepageFiles, tmp_path: Path) -> None:
-    map_hugetlb = 0x40000  # MAP_HUGETLB; Python 3.11 does not name it
+    map_hugetlb = 0x40000  # MAP_HUGETLB, which Python does not name
     before = files.read(MIB2, None)
     manager(files, tmp_path).reserve(
         HugepagePlan(pages=before.total - before.committed + 8), deadline_seconds=5

@@ -1,7 +1,5 @@
 """The real MemCache 1.3.0 under a later name, and with the files for a later release."""
 
-import importlib.metadata
-
 import pytest
 
 from kvtierd.mmc_conf.model import MetaConf
@@ -9,7 +7,7 @@ from kvtierd.mmc_conf.render import WORLD_SIZE, render_meta
 from tests.support import full_pool
 from tests.support.demo_node import endpoint_status
 from tests.support.full_pool import client_of, pool_node
-from tests.versions.interpreters import make_interpreter
+from tests.support.interpreters import memcache_distribution, memcache_python_with
 
 pytestmark = [pytest.mark.real, pytest.mark.cluster]
 
@@ -20,11 +18,11 @@ LATER = "1.4.0"
 def later_python(tmp_path):
     """An interpreter whose MemCache calls itself ``LATER``."""
     for name in ("memcache_hybrid", "memfabric_hybrid"):
-        metadata = importlib.metadata.distribution(name).read_text("METADATA")
+        metadata = memcache_distribution(name).read_text("METADATA")
         directory = tmp_path / "names" / f"{name}-{LATER}.dist-info"
         directory.mkdir(parents=True)
         (directory / "METADATA").write_text(metadata.replace("\nVersion: 1.3.0", f"\nVersion: {LATER}"))
-    return make_interpreter(tmp_path / "names", tmp_path / "environment")
+    return memcache_python_with(tmp_path / "environment", tmp_path / "names")
 
 
 @pytest.mark.parametrize("admitted", [[], [LATER]], ids=["keys-written", "admitted"])

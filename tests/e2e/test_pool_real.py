@@ -7,7 +7,6 @@ import re
 import signal
 import subprocess
 import time
-from importlib import metadata
 
 import pytest
 
@@ -15,6 +14,7 @@ from kvtierd.emulator.build import EmulatedDriver
 from kvtierd.memcache.health import check_joinable
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.memcache.rest_replies import PROVIDER, PROXY
+from tests.support.interpreters import memcache_distribution
 from tests.support.real_tier import RealTier
 from tests.support.waiting import wait_until
 
@@ -214,7 +214,7 @@ def test_emulated_driver_has_every_symbol_that_memfabric_looks_up(driver: Emulat
     """The names stand in MemFabric's libraries as text; a new version that wants more is found here."""
     prefixes = rb"acl|rt|hal|drv|Ra|ra_|Hccl|Hcomm|devmm_|Tsd|dcmiv2_|svm_"
     wanted: set[str] = set()
-    for file in metadata.files("memfabric-hybrid") or ():
+    for file in memcache_distribution("memfabric-hybrid").files:
         if file.name in {"libmf_hybm_core.so", "libmf_smem.so"}:
             text = file.locate().read_bytes()
             wanted |= {

@@ -21,7 +21,7 @@ from kvtierd.errors import KvtierError
 from tests.support.certificates import write_server_certificate
 from tests.support.gateway_lab import GatewayNode
 from tests.support.mentions import Mentions
-from tests.support.other_user import environment_for_every_user
+from tests.support.other_user import require_own_python_for_every_user
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
@@ -179,7 +179,7 @@ def test_keys_and_tls_on(node):
 @pytest.mark.root
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to become another user")
 def test_not_root(node):
-    python = environment_for_every_user(node.directory / "environment")
+    python = require_own_python_for_every_user()
     shutil.chown(node.directory / "out", "nobody")
 
     def run_as_nobody(arguments):

@@ -6,7 +6,6 @@ import json
 import os
 import signal
 import socket
-import sys
 import time
 import urllib.request
 
@@ -16,6 +15,7 @@ from kvtierd.base.wording import with_unit_names
 from kvtierd.emulator.launch import META_LOCK_NAME
 from kvtierd.plan.units import FATAL_EXITS
 from kvtierd.workload.demo import free_ports
+from tests.support.interpreters import MEMCACHE_PYTHON
 from tests.support.mentions import InOrder
 from tests.support.nodes import RealNode
 from tests.support.real_tier import SCRIPTS
@@ -89,7 +89,7 @@ def test_an_engine_is_asked_at_the_port_that_it_has_also_by_the_next_daemon(node
 
 def test_a_program_that_is_gone_is_tried_once_and_the_advice_works(node):
     program = node.directory / "python"
-    program.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
+    program.write_text(f'#!/bin/sh\nexec {MEMCACHE_PYTHON} "$@"\n')
     program.chmod(0o755)
     node.configure({"engine": {"ref": {"python": program}}})
     node.client.reload(restart_changed=False)
@@ -152,7 +152,7 @@ def test_a_lock_that_is_a_directory_is_named_and_fatal(real_tier):
     spoil = ["sh", "-c", 'rm "$0" && mkdir "$0" && exec "$@"', str(real_tier.root / META_LOCK_NAME)]
     unit = real_tier.spawn(
         "meta",
-        [*spoil, sys.executable, str(SCRIPTS / "run_meta.py")],
+        [*spoil, MEMCACHE_PYTHON, str(SCRIPTS / "run_meta.py")],
         {"MMC_META_CONFIG_PATH": str(real_tier.write_meta_conf({}))},
     )
     assert unit.wait(60) in FATAL_EXITS, unit.output()

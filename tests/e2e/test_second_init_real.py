@@ -1,11 +1,11 @@
 """A provider whose first ``init`` could not map its memory joins at the addresses that the rest of the pool expects."""
 
 import fcntl
-import sys
 
 import pytest
 
 from kvtierd.emulator.memory import shm_dir_for
+from tests.support.interpreters import MEMCACHE_PYTHON
 
 pytestmark = [pytest.mark.real]
 
@@ -32,7 +32,7 @@ def count_failed_saves(tier, prepare):
     conf = tier.write_local_conf("provider", dram="64MB", max_dram="64MB")
     with (shm_dir_for(tier.root) / "memfabric_hybrid_1").open("w") as memory_of_predecessor:
         fcntl.flock(memory_of_predecessor, fcntl.LOCK_EX)
-        argv = [sys.executable, "-c", JOIN.format(prepare=prepare)]
+        argv = [MEMCACHE_PYTHON, "-c", JOIN.format(prepare=prepare)]
         provider = tier.spawn("provider", argv, {"MMC_LOCAL_CONFIG_PATH": str(conf)})
         assert "first init: -1" in provider.await_output("first init:", 30)
     print(file=provider.process.stdin, flush=True)

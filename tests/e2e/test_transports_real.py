@@ -2,7 +2,6 @@
 
 import os
 import shlex
-import sys
 
 import pytest
 
@@ -11,6 +10,7 @@ from kvtierd.emulator.memory import shm_dir_for
 from kvtierd.memcache.rest import MetaClient
 from tests.support import netns_lab
 from tests.support.card_links import link_down
+from tests.support.interpreters import MEMCACHE_PYTHON
 from tests.support.real_tier import RawClient, RealTier
 from tests.support.waiting import wait_until
 
@@ -101,7 +101,7 @@ def test_a_rank_may_have_another_user_and_pid_namespace(real_tier: RealTier, pro
         " --pdeathsig=KILL"
     )
     python = real_tier.work / "python-apart"
-    python.write_text(f'#!/bin/sh\nexec {apart} {shlex.quote(sys.executable)} "$@"\n')
+    python.write_text(f'#!/bin/sh\nexec {apart} {shlex.quote(MEMCACHE_PYTHON)} "$@"\n')
     python.chmod(0o755)
     real_tier.python = str(python)
     stranger = start_engine(real_tier, 1)

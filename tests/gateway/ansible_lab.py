@@ -11,7 +11,7 @@ from tests.support.environments import CACHE
 from tests.support.releases import CHECKOUT
 
 PLAYBOOKS = CHECKOUT / "examples/ansible"
-ANSIBLE = os.environ.get("ANSIBLE_PLAYBOOK") or str(CACHE / "ansible/bin/ansible-playbook")
+ANSIBLE = os.environ.get("ANSIBLE_PLAYBOOK") or str(CACHE / "ansible-2.22/bin/ansible-playbook")
 
 needs_ansible = pytest.mark.skipif(not Path(ANSIBLE).exists(), reason="needs Ansible: make setup-ansible")
 

@@ -7,7 +7,7 @@ from tests.compat.installed_node import UpgradedNode
 from tests.support.demo_node import kvtierctl
 from tests.support.gateway_clients import Load, ask, errors
 from tests.support.gateway_lab import relay_process, replace_gateway, wait_for_workers
-from tests.support.releases import unpack_with_gateway
+from tests.support.releases import unpack
 from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
@@ -16,7 +16,7 @@ KEY = "a-key-" * 4
 
 
 def test_a_gateway_of_the_previous_release_keeps_routing_and_takes_a_change_in_place(tmp_path):
-    node = UpgradedNode(unpack_with_gateway(PREVIOUS_RELEASE, tmp_path / "release"), tmp_path)
+    node = UpgradedNode(unpack(PREVIOUS_RELEASE, tmp_path / "release"), tmp_path)
     (key_file := node.directory / "gateway.key").write_text(f"{KEY}\n")
     key_file.chmod(0o600)
     node.configure({"gateway": {"api_key_file": str(key_file)}})

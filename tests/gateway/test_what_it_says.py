@@ -18,6 +18,7 @@ from tests.support.demo_node import kvtierctl
 from tests.support.fake_openai import FakeOpenAi, serving
 from tests.support.gateway_clients import Load, ask, reference_texts
 from tests.support.gateway_lab import GatewayNode, wait_for_workers
+from tests.support.interpreters import MEMCACHE_PYTHON
 from tests.support.samples import check_sample
 from tests.support.waiting import wait_until
 
@@ -36,7 +37,7 @@ def sample(node, name, command, code=0, **how):
 
 def test_the_samples_of_the_manual():
     node = GatewayNode()
-    (python := node.directory / "python").write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
+    (python := node.directory / "python").write_text(f'#!/bin/sh\nexec {MEMCACHE_PYTHON} "$@"\n')
     python.chmod(0o755)
     node.configure({"node": {"name": "host-a"}, "engine": {"ref2": {"python": python}}})
     with node:

@@ -5,14 +5,14 @@ import os
 import shlex
 import subprocess
 import sys
-import sysconfig
-import venv
 from pathlib import Path
 
 from kvtierd_vllm import tiny_model
 
 from tests.support import releases
 from tests.support.environments import CACHE, VLLM_ASCEND_0_13, VLLM_CPU, environment, python_of
+from tests.support.interpreters import site_of
+from tests.versions.interpreters import interpreter
 
 HERE = Path(__file__).parent
 RELEASE = os.environ.get("RELEASE")  # a release or commit; without it, this checkout is tested
@@ -32,19 +32,20 @@ def generated_model(size="tiny"):
 def daemon_python(directory):
     if not RELEASE:
         return sys.executable
-    source = releases.unpack_with_gateway(RELEASE, directory / "source")
+    source = releases.unpack(RELEASE, directory / "source")
     return releases.install(source, directory / "release")
 
 
 def vllm_python(memcache, directory):
+    python = python_of(VLLM_ASCEND_0_13)
     if ENVIRONMENT_OF_MEMCACHE[memcache] == VLLM_ASCEND_0_13:
-        return python_of(VLLM_ASCEND_0_13)
-    return _with_memcache(memcache, _packages_of(environment(VLLM_ASCEND_0_13)), directory / "vllm")
+        return python
+    return _with_memcache(memcache, python, directory / "vllm")
 
 
 def own_python(memcache, directory):
     """For the MetaService and the reference engine."""
-    return _with_memcache(memcache, sysconfig.get_path("purelib"), directory / "own")
+    return interpreter(memcache, directory / "own")
 
 
 def stalling_python(python, stall_file):
@@ -62,19 +63,15 @@ def ordinary_pages(directory):
     return _compile(HERE.parent / "versions" / "ordinary_pages.c", directory)
 
 
-def _with_memcache(version, other_packages, directory):
-    """An interpreter that finds this MemCache before the other packages."""
-    venv.create(directory, symlinks=True)
-    packages = _packages_of(directory)
-    for entry in _packages_of(environment(ENVIRONMENT_OF_MEMCACHE[version])).glob("mem*_hybrid*"):
+def _with_memcache(version, python, directory):
+    """An interpreter that finds this MemCache before the packages of ``python``."""
+    subprocess.run([python, "-m", "venv", "--without-pip", directory], check=True, timeout=60)
+    other_packages = site_of(Path(python).parents[1])
+    packages = site_of(directory)
+    for entry in site_of(environment(ENVIRONMENT_OF_MEMCACHE[version])).glob("mem*_hybrid*"):
         (packages / entry.name).symlink_to(entry)
     (packages / "others.pth").write_text(f"import site; site.addsitedir({str(other_packages)!r})\n")
     return directory / "bin" / "python"
-
-
-def _packages_of(directory):
-    (packages,) = directory.glob("lib/python*/site-packages")
-    return packages
 
 
 def _compile(source, directory, *options):

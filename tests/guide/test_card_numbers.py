@@ -3,13 +3,13 @@
 import contextlib
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.plugins import load_plugins
+from tests.support.interpreters import MEMCACHE_PYTHON
 from tests.support.plan_lab import configured, engine, host, plan
 from tests.support.real_tier import SCRIPTS, RealTier
 from tests.versions import wheels
@@ -70,12 +70,12 @@ def written(tier, made, name):
 def start_meta(tier, made):
     (tier.work / "memcache").mkdir()  # for its logs
     env = {"MMC_META_CONFIG_PATH": written(tier, made, "mmc-meta.conf")}
-    tier.await_health(tier.spawn("meta", [sys.executable, str(SCRIPTS / "run_meta.py")], env))
+    tier.await_health(tier.spawn("meta", [MEMCACHE_PYTHON, str(SCRIPTS / "run_meta.py")], env))
 
 
 def start_rank(tier, number, env):
     """Joins with memory, by its number among the engine's workers, as vllm-ascend does."""
-    argv = [sys.executable, str(SCRIPTS / "run_pool.py"), "--device", str(number)]
+    argv = [MEMCACHE_PYTHON, str(SCRIPTS / "run_pool.py"), "--device", str(number)]
     return tier.spawn(f"rank-{number}", argv, env)
 
 

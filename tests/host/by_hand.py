@@ -14,19 +14,19 @@ import shlex
 import shutil
 import signal
 import sys
-import tempfile
 from pathlib import Path
 
 TESTS = Path(__file__).resolve().parents[1]
 sys.path.append(str(TESTS.parent / "packaging"))  # for kvpack
 
 from kvpack.contents import SYSTEMD_FILES  # noqa: E402
-from kvpack.stage import SITE  # noqa: E402
+from kvpack.environments import KVTIERD  # noqa: E402
 
-from tests.host.checkout_packages import SOURCES, repack  # noqa: E402
 from tests.host.engine_image import write  # noqa: E402
 from tests.host.npu_host import SETTINGS, npu_host  # noqa: E402
-from tests.support.packages import released  # noqa: E402
+from tests.support.packages import checkout_release, released  # noqa: E402
+
+SOURCES = [TESTS.parent / "kvtierd", TESTS.parent / "plugins/kvtierd-vllm/src/kvtierd_vllm"]
 
 
 def main() -> None:
@@ -40,8 +40,7 @@ def main() -> None:
     given.directory.mkdir()
     try:
         with npu_host("by-hand", None, given.series, given.client) as host:
-            with tempfile.TemporaryDirectory() as dist:
-                host.install(released(given.release) if given.release else repack(Path(dist)))
+            host.install(released(given.release) if given.release else checkout_release())
             host.write("/etc/kvtierd/kvtierd.toml", SETTINGS)
             write(given.directory, "run", f'#!/bin/sh\nexec {shlex.join(host.argv())} "$@"\n', 0o755)
             write(given.directory, "update", f"#!/bin/sh\nexec {shlex.join(host.argv(*_update()))}\n", 0o755)
@@ -53,11 +52,11 @@ def main() -> None:
 
 def _update() -> list[str]:
     """A command that copies the checkout, which the guest sees, over what is installed."""
-    copies = [["cp", "-a", str(source), f"/{SITE}"] for source in SOURCES.values()]
+    copies = [["cp", "-a", str(source), f"/{KVTIERD.site}"] for source in SOURCES]
     copies += [
         ["cp", str(TESTS.parent / "systemd" / file), f"/{target}"] for file, target in SYSTEMD_FILES.items()
     ]
-    removals = [["rm", "-r", f"/{SITE}/{source.name}"] for source in SOURCES.values()]
+    removals = [["rm", "-r", f"/{KVTIERD.site}/{source.name}"] for source in SOURCES]
     return ["sh", "-ec", "\n".join(map(shlex.join, [*removals, *copies, ["systemctl", "daemon-reload"]]))]
 
 

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.host.checkout_packages import repack
 from tests.host.npu_host import GUEST, NpuHost, can_lock_memory, npu_host
 from tests.support.guest import CannotBootError, image
 from tests.support.packages import checkout_release
@@ -24,14 +22,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture(scope="session")
-def dist(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """This version's packages. KVTIERD_TEST_DIST names built ones, or is ``quick``: see ``checkout_packages``."""
+def dist() -> Path:
+    """This version's packages. KVTIERD_TEST_DIST names built ones."""
     try:
         image(GUEST)
     except CannotBootError as error:
         pytest.skip(f"no guest can be booted here: {error}")
-    if os.environ.get("KVTIERD_TEST_DIST") == "quick":
-        return repack(tmp_path_factory.mktemp("dist"))
     return checkout_release()
 
 

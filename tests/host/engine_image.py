@@ -3,23 +3,23 @@
 from __future__ import annotations
 
 import hashlib
-import importlib.metadata
 import json
 import platform
+import re
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
-from kvpack.closure import dependency_closure
-from kvpack.stage import X_Y
-
 from kvtierd.emulator.build import LIBRARY_NAMES
+from kvtierd.memcache.install import LOCK
+from tests.support.debian import GUEST_PYTHON
 from tests.support.guest import ROOT, cached, debian, suite
 
 STAND_INS = Path(__file__).with_name("stand_ins")
 IMAGE = "localhost/vllm-ascend:v0.23.0"  # a pull of this name stays in the guest
 VERSIONS = {"vllm": "0.23.0", "vllm-ascend": "0.23.0"}
-PREFIX = f"/usr/local/python{platform.python_version()}"
+PREFIX = f"/usr/local/python{GUEST_PYTHON}.2"
 PYTHON = f"{PREFIX}/bin/python3"
 CANN = "/usr/local/Ascend/cann-9.0.1"
 SCRIPTS = {
@@ -48,14 +48,13 @@ _LEFT_OUT = ("./usr/share/doc", "./usr/share/locale", "./usr/share/man", "./var/
 
 def built() -> Path:
     """A directory with ``image.tar``, the libraries, and in ``added`` what the image has beyond Debian."""
-    libraries = sorted(
-        dependency_closure(["memcache-hybrid", "prometheus-client", "numpy", "aiohttp", "pydantic"])
-    )
+    # NumPy's locked release is for later Pythons only.
+    libraries = [pin for pin in re.findall(r"(?m)^\w\S+", LOCK.read_text()) if not pin.startswith("numpy")]
     sources = [Path(__file__), _PROFILE, *_EMULATOR.glob("ascend_*"), _QUANTITIES, *_REFENGINE.glob("*.py")]
     sources += [*STAND_INS.glob("driver/*.c"), *STAND_INS.glob("cann/*"), *STAND_INS.glob("engine/*.py")]
     digest = hashlib.sha256(b"".join(source.read_bytes() for source in sorted(sources)))
-    digest.update(repr([importlib.metadata.version(name) for name in libraries]).encode())
-    name = f"host/image-{suite()}-{platform.machine()}-{platform.python_version()}-{digest.hexdigest()[:12]}"
+    digest.update(repr(libraries).encode())
+    name = f"host/image-{suite()}-{platform.machine()}-{digest.hexdigest()[:12]}"
     return cached(name, lambda directory: _build(directory, libraries))
 
 
@@ -120,7 +119,7 @@ def _add_cann(root: Path) -> None:
 
 
 def _site(root: Path) -> Path:
-    return root / f"{PREFIX.lstrip('/')}/lib/python{X_Y}/site-packages"
+    return root / f"{PREFIX.lstrip('/')}/lib/python{GUEST_PYTHON}/site-packages"
 
 
 def _add_python(root: Path, libraries: list[str]) -> None:
@@ -128,14 +127,11 @@ def _add_python(root: Path, libraries: list[str]) -> None:
     write(root, f"{PREFIX}/pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = false\n")
     programs = root / PREFIX.lstrip("/") / "bin"
     programs.mkdir()
-    for name in ("python", "python3", f"python{X_Y}"):
-        (programs / name).symlink_to(f"/usr/bin/python{X_Y}")
-    for name in libraries:
-        for file in importlib.metadata.files(name) or ():
-            source, target = Path(file.locate()), _site(root) / file
-            if not {"..", "tests"} & set(file.parts) and source.exists():
-                target.parent.mkdir(parents=True, exist_ok=True)
-                shutil.copy2(source, target)
+    for name in ("python", "python3", f"python{GUEST_PYTHON}"):
+        (programs / name).symlink_to(f"/usr/bin/python{GUEST_PYTHON}")
+    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--only-binary", ":all:"]
+    target = ["--python-version", GUEST_PYTHON, "--target", _site(root)]
+    subprocess.run([*pip, *target, *libraries, "numpy"], check=True, timeout=600)
 
 
 def _add_vllm(root: Path) -> None:

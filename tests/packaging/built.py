@@ -21,3 +21,9 @@ def deb(dist: Path, name: str = "kvtierd", arch: str = "amd64") -> Path:
 def rpm(dist: Path, name: str = "kvtierd", arch: str = "x86_64") -> Path:
     (found,) = dist.glob(f"{name}-[0-9]*.{arch}.rpm")
     return found
+
+
+def base_debs(dist: Path, *plugins: str) -> list[Path]:
+    """What every host needs, and these plugins."""
+    names = ("kvtierd-memcache", "kvtierd", *(f"kvtierd-plugin-{name}" for name in plugins))
+    return [deb(dist, name, "all" if name.endswith(("vllm", "sglang")) else "amd64") for name in names]

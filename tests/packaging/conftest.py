@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import pytest
 
-from tests.support.debian import BUILD_SECONDS, CannotHaveError, Debian, build_packages, debian_image
+from tests.support.debian import BUILD_SECONDS, CannotHaveError, Debian, debian_image
 from tests.support.packages import checkout_release
 
 
@@ -20,17 +19,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 @pytest.fixture(scope="session")
 def dist() -> Path:
     return checkout_release()
-
-
-@pytest.fixture(scope="session")
-def dist_without_python(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The .deb files that a machine without micromamba builds."""
-    directory = tmp_path_factory.mktemp("dist-without-python")
-    path = [each for each in os.get_exec_path() if not Path(each, "micromamba").exists()]
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PATH", os.pathsep.join(path))
-        build_packages(directory, "--arch", "x86_64", "--form", "deb", "--fast")
-    return directory
 
 
 @pytest.fixture(scope="session")

@@ -14,11 +14,6 @@ from tests.support.debian import ROOT, CannotHaveError, Debian, debian_image
 PACKAGES = "passwd,gcc,libc6-dev,ca-certificates,rpm"  # the demo compiles the emulated driver
 RELEASES = {11: "bullseye", 12: "bookworm", 13: "trixie"}
 
-needs_own_python = pytest.mark.skipif(
-    not shutil.which("micromamba"),
-    reason="without micromamba on PATH the packages have no Python of their own",
-)
-
 
 def system(release: int, directory: Path) -> Debian:
     suite = RELEASES[release]

@@ -44,7 +44,7 @@ def test_the_demo_hits(dist: Path, tmp_path: Path) -> None:
         Debian.unpack(debian_image(f"arm64-{SUITE}-1", PACKAGES, architecture="arm64"), root)
     except CannotHaveError as error:
         pytest.skip(str(error))
-    for name in ("kvtierd", "kvtierd-plugin-refengine"):
+    for name in ("kvtierd", "kvtierd-memcache", "kvtierd-plugin-refengine"):
         subprocess.run(["dpkg-deb", "--extract", deb(dist, name, "arm64"), root], check=True)
     shutil.rmtree(root / "lib/modules")  # the root is an initramfs, and needs no driver
     (root / "init").write_text(INIT)

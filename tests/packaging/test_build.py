@@ -10,15 +10,16 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from kvpack import memcache
+from kvpack.environments import KVTIERD, MEMCACHE
 from kvpack.nfpm import Package, Release, build_package
-from kvpack.stage import X_Y
 
 from tests.packaging.built import deb, needs, rpm
 from tests.support.debian import ROOT, build_packages
 
-SITE = f"/usr/lib/kvtierd/lib/python{X_Y}/site-packages"
+X_Y = KVTIERD.x_y
+SITE = f"/{KVTIERD.site}"
 PLUGINS = ("kvtierd-plugin-vllm", "kvtierd-plugin-sglang")
-OWN_PYTHON = X_Y == "3.11" and shutil.which("micromamba") is not None
 
 
 def deb_files(package: Path) -> dict[str, str]:
@@ -36,7 +37,7 @@ def test_all_packages_are_there(dist: Path) -> None:
         p.name.split("_")[0] if p.suffix == ".deb" else p.name.split("-0")[0].split("-1")[0]
         for p in dist.glob("kvtierd*")
     }
-    assert names == {"kvtierd", *PLUGINS, "kvtierd-plugin-refengine", "kvtierd-gateway"}
+    assert names == {"kvtierd", "kvtierd-memcache", *PLUGINS, "kvtierd-plugin-refengine", "kvtierd-gateway"}
     assert len(list(dist.glob("kvtierd_*.deb"))) == len(list(dist.glob("kvtierd-[0-9]*.rpm"))) == 2
     for name in PLUGINS:
         assert len(list(dist.glob(f"{name}?*"))) == 2  # no machine code: one of each for every machine
@@ -51,7 +52,7 @@ def test_a_checkout_at_another_depth_gives_the_same_bytes(
     with deb(dist).open("rb") as archive:  # the time in the first member's header
         monkeypatch.setenv("SOURCE_DATE_EPOCH", archive.read(36)[24:].decode().strip())
     again = build_packages(out, "--arch", "x86_64", source=copy)
-    assert len(again) == 12
+    assert len(again) == 14
     for path in again:
         first = hashlib.sha256((dist / path.relative_to(out)).read_bytes()).hexdigest()
         assert hashlib.sha256(path.read_bytes()).hexdigest() == first, path.name
@@ -78,10 +79,18 @@ def test_a_link_is_packed_alike_from_every_working_directory(
     assert len(made) == 1
 
 
-def test_without_micromamba_they_need_the_hosts_python(dist_without_python: Path) -> None:
-    package = deb(dist_without_python)
-    assert subprocess.check_output(["dpkg-deb", "--field", package, "Depends"]).startswith(b"python3")
-    assert "/usr/lib/kvtierd/licenses" not in deb_files(package)
+def test_memcache_is_in_its_own_package_only(dist: Path) -> None:
+    files = deb_files(deb(dist, "kvtierd-memcache"))
+    assert {f"/{MEMCACHE.site}/memcache_hybrid", f"{MEMCACHE.prefix}/bin/python"} <= files.keys()
+    assert not [
+        path for path in deb_files(deb(dist)) if "_hybrid" in path or path.startswith(MEMCACHE.prefix)
+    ]
+
+
+def test_another_memcache_of_the_index_is_staged_with_its_memfabric(tmp_path: Path) -> None:
+    memcache.stage_memcache(tmp_path, "1.2.1", "x86_64", ROOT / ".cache/packages")
+    staged = {path.parents[1].name for path in (tmp_path / MEMCACHE.site).glob("mem*/licenses/LICENSE")}
+    assert staged == {"memcache_hybrid-1.2.1.dist-info", "memfabric_hybrid-1.2.1.dist-info"}
 
 
 def test_the_minimal_package_lacks_only_libraries(dist: Path) -> None:
@@ -121,8 +130,7 @@ def test_nothing_of_the_building_machine_is_inside(dist: Path, tmp_path: Path) -
         assert data[4:8] == b"\x01\0\0\0", f"{path} is not unchecked-hash"
         assert str(ROOT).encode() not in data
         assert b"kvtierd-packages-" not in data
-    python = f"python{X_Y}" if OWN_PYTHON else f"../../../bin/python{X_Y}"
-    assert (tmp_path / "usr/lib/kvtierd/bin/python").readlink() == Path(python)
+    assert (tmp_path / "usr/lib/kvtierd/bin/python").readlink() == Path(f"python{X_Y}")
     assert (
         subprocess.run(["grep", "-rlF", f"{ROOT}/", tmp_path / "usr/lib"], capture_output=True).stdout == b""
     )
@@ -223,7 +231,7 @@ def test_dependencies(dist: Path) -> None:
             ["dpkg-deb", "--field", str(package)], capture_output=True, text=True, check=True
         ).stdout
 
-    assert f"Depends: {'' if OWN_PYTHON else f'python{X_Y}, '}libc6 (>= 2.28), " in fields(deb(dist))
+    assert "Depends: kvtierd-memcache, libc6 (>= 2.28), " in fields(deb(dist))
     assert f"Provides: kvtierd-python{X_Y}\n" in fields(deb(dist))
     for name in PLUGINS:
         assert f", kvtierd-python{X_Y}\n" in fields(deb(dist, name, "all"))
@@ -232,7 +240,7 @@ def test_dependencies(dist: Path) -> None:
     required = subprocess.run(
         ["rpm", "-qp", "--requires", str(rpm(dist))], capture_output=True, text=True, check=True
     )
-    assert ("python" in required.stdout) != OWN_PYTHON
+    assert "python" not in required.stdout
 
 
 def test_lintian_finds_nothing(dist: Path, tmp_path: Path) -> None:

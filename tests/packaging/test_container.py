@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from kvtierd.emulator.build import ensure_driver
-from tests.packaging.built import deb
+from tests.packaging.built import base_debs
 from tests.packaging.container import MIB, Container, Run, check_runc, parse, running
 from tests.support.debian import (
     CONTAINER_IMAGE,
@@ -59,7 +59,7 @@ def rootfs(dist: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     except CannotHaveError as error:
         pytest.skip(str(error))
     assert not debian.path("/usr/bin/systemctl").exists()
-    debian.install(deb(dist), deb(dist, "kvtierd-plugin-refengine"))
+    debian.install(*base_debs(dist, "refengine"))
     ensure_driver(debian.path("/srv/cache/kvtierd/emulator"))  # there is no compiler in the image
     return debian.root
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvtierd.emulator.build import ensure_driver
-from tests.packaging.built import deb
+from tests.packaging.built import base_debs, deb
 from tests.packaging.systems import assert_imports_a_start_script
 from tests.support.debian import CONTAINER_CAPABILITIES, ROOT, Debian, commands
 
@@ -45,11 +45,7 @@ def kvtierd_engine_drivers():
 def installed(debian: Debian, dist: Path) -> Debian:
     """With kvtierd and its plugins, installed as the documentation says."""
     (debian.path("/srv/dist")).mkdir(parents=True)
-    for package in (
-        deb(dist),
-        deb(dist, "kvtierd-plugin-vllm", "all"),
-        deb(dist, "kvtierd-plugin-refengine"),
-    ):
+    for package in base_debs(dist, "vllm", "refengine"):
         shutil.copy(package, debian.path("/srv/dist"))
     # Up to the settings; the whole is done under a real systemd, in tests/systemd.
     lines = itertools.takewhile(lambda line: "EDITOR" not in line, commands("install"))
@@ -69,7 +65,7 @@ def test_the_installed_settings_are_valid_and_a_plan_says_what_is_missing(instal
     assert "ok" in installed.run("kvtierctl", "conf", "check", "/etc/kvtierd/kvtierd.toml").stdout
     plan = installed.run("kvtierctl", "plan", check=False)
     assert plan.returncode == 1
-    assert "/usr/lib/kvtierd/bin/python" in plan.stdout
+    assert "/usr/lib/kvtierd/memcache/bin/python" in plan.stdout
     assert "REFUSED" in plan.stdout
 
 
@@ -82,15 +78,6 @@ def test_a_plan_for_a_recorded_host(installed: Debian) -> None:
 
 def test_a_start_script_is_imported(installed: Debian) -> None:
     assert_imports_a_start_script(installed)
-
-
-def test_a_start_script_is_imported_with_debians_own_python(
-    image: Path, dist_without_python: Path, tmp_path: Path
-) -> None:
-    """The guest has Debian's newest update of Python, so faults of earlier updates do not show here."""
-    debian = Debian.unpack(image, tmp_path)
-    debian.install(deb(dist_without_python), deb(dist_without_python, "kvtierd-plugin-vllm", "all"))
-    assert_imports_a_start_script(debian)
 
 
 def test_users_group_and_directories(installed: Debian) -> None:
@@ -181,7 +168,9 @@ def test_an_upgrade_keeps_what_the_operator_wrote_and_removal_keeps_it_too(
     file.write_text('[pool]\ndram = "48GiB"  # mine\n')
     installed.install(deb(dist))  # the same version again runs the same scripts as another
     assert "mine" in file.read_text()
-    installed.run("dpkg", "--remove", "kvtierd-plugin-vllm", "kvtierd-plugin-refengine", "kvtierd")
+    installed.run(
+        "dpkg", "--remove", "kvtierd-plugin-vllm", "kvtierd-plugin-refengine", "kvtierd", "kvtierd-memcache"
+    )
     assert "mine" in file.read_text()
     assert not installed.path("/usr/bin/kvtierctl").is_symlink()
     assert not installed.path("/usr/lib/kvtierd").exists()
@@ -205,7 +194,9 @@ def test_the_minimal_package_runs_a_pool_and_says_how_to_get_the_rest(
 ) -> None:
     debian = Debian.unpack(image, tmp_path)
     debian.install(
-        deb(dist / "minimal"), *(deb(dist, f"kvtierd-plugin-{name}", "all") for name in ("vllm", "sglang"))
+        deb(dist, "kvtierd-memcache"),
+        deb(dist / "minimal"),
+        *(deb(dist, f"kvtierd-plugin-{name}", "all") for name in ("vllm", "sglang")),
     )
     plugins = debian.run("kvtierctl", "plugins").stdout
     assert re.search(r"vllm-ascend .* ok", plugins)

@@ -12,9 +12,10 @@ from pathlib import Path
 
 import pytest
 from kvpack import licences, offline, wheels
+from kvpack.environments import KVTIERD, MEMCACHE
 
 from kvtierd.emulator.build import ensure_driver
-from tests.packaging.systems import assert_hits, needs_own_python, system
+from tests.packaging.systems import assert_hits, system
 from tests.support.debian import Debian, build_packages, commands
 
 EVERYTHING = (
@@ -35,6 +36,14 @@ def release(dist: Path) -> Path:
 def carry_over(release: Path, debian: Debian) -> None:
     assert debian.shell("tail --lines +2 /proc/net/route") == "", "the guest has a network"
     shutil.copytree(release, debian.path("/release"))
+
+
+def add_python(debian: Debian, version: str) -> None:
+    prefix = f"/opt/python{version}"
+    create = ["micromamba", "create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge"]
+    place = ["--prefix", debian.path(prefix), "--relocate-prefix", prefix]
+    subprocess.run([*create, *place, f"python={version}"], check=True)
+    debian.path(f"/usr/bin/python{version}").symlink_to(f"{prefix}/bin/python{version}")
 
 
 def test_every_file_has_a_checksum(release: Path) -> None:
@@ -60,7 +69,6 @@ def test_every_wheel_has_a_licence_text_inside_or_beside_it(release: Path) -> No
     assert lacking == {text.parent.name for text in release.glob("wheels/licenses/*/LICENSE")}
 
 
-@needs_own_python
 def test_a_host_without_python_checks_the_files_installs_and_runs_the_demo(
     release: Path, tmp_path: Path
 ) -> None:
@@ -80,16 +88,20 @@ def test_a_host_without_python_checks_the_files_installs_and_runs_the_demo(
 def test_the_wheels_install_and_run_the_demo(release: Path, debian: Debian) -> None:
     carry_over(release, debian)
     ensure_driver(debian.path("/root/.cache/kvtierd/emulator"))  # this guest has no compiler
+    for version in (KVTIERD.x_y, MEMCACHE.x_y):
+        add_python(debian, version)
     *installation, demo = commands("wheels")
     debian.shell("\n".join(["cd /release", *installation]))
-    assert_hits(debian.shell(f"{demo} --no-compare --json"))
+    assert_hits(debian.shell(f"cd /release; {demo} --no-compare --json"))
 
 
 @pytest.mark.parametrize("arch", wheels.PLATFORMS)
 def test_the_wheels_suffice_for_all_extras_and_plugins(arch: str, release: Path, tmp_path: Path) -> None:
     pip = [sys.executable, "-m", "pip", "download", "--dest", tmp_path, "--only-binary", ":all:"]
     only_the_release = ["--no-index", "--find-links", release / "wheels"]
-    subprocess.run([*pip, *only_the_release, *wheels.target_options(arch), *EVERYTHING], check=True)
+    subprocess.run(
+        [*pip, *only_the_release, *wheels.target_options(KVTIERD.x_y, arch), *EVERYTHING], check=True
+    )
     assert set(os.listdir(tmp_path)) <= set(os.listdir(release / "wheels"))
 
 

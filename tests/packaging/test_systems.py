@@ -10,13 +10,11 @@ from pathlib import Path
 import pytest
 import trustme
 
-from tests.packaging.built import deb, needs, rpm
-from tests.packaging.systems import RELEASES, assert_hits, needs_own_python, system
+from tests.packaging.built import base_debs, deb, needs, rpm
+from tests.packaging.systems import RELEASES, assert_hits, system
 from tests.support.debian import Debian
 
 PYTHON = "/usr/lib/kvtierd/bin/python"
-
-pytestmark = needs_own_python
 
 
 def assert_the_demo_hits(debian: Debian) -> None:
@@ -26,9 +24,13 @@ def assert_the_demo_hits(debian: Debian) -> None:
 @pytest.mark.parametrize("release", RELEASES)
 def test_the_deb(release: int, dist: Path, tmp_path: Path) -> None:
     debian = system(release, tmp_path)
-    debian.install(deb(dist), deb(dist, "kvtierd-plugin-refengine"))
+    debian.install(*base_debs(dist, "refengine"))
     assert_the_demo_hits(debian)
-    debian.run(PYTHON, "-Ic", "import bz2, ctypes, lzma, pyexpat, sqlite3, ssl, uuid, zlib")
+    debian.run(
+        PYTHON,
+        "-Ic",
+        "import bz2, compression.zstd, ctypes, _decimal, lzma, pyexpat, sqlite3, ssl, uuid, zlib",
+    )
     debian.run(PYTHON, "-Ic", "import aiohttp, httptools, msgspec, uvloop, xxhash")
 
     authority = trustme.CA()
@@ -38,14 +40,14 @@ def test_the_deb(release: int, dist: Path, tmp_path: Path) -> None:
     debian.run("update-ca-certificates")
     assert "trustme" in debian.run(PYTHON, "-Ic", trusted).stdout
 
-    debian.run("dpkg", "--purge", "kvtierd-plugin-refengine", "kvtierd")
+    debian.run("dpkg", "--purge", "kvtierd-plugin-refengine", "kvtierd", "kvtierd-memcache")
     assert not debian.path("/usr/lib/kvtierd").exists()
 
 
 def test_the_rpm(dist: Path, tmp_path: Path) -> None:
     """rpm knows nothing of Debian's libraries, so it does not check for them."""
     debian = system(11, tmp_path)
-    names = ("kvtierd", "kvtierd-plugin-refengine")
+    names = ("kvtierd", "kvtierd-memcache", "kvtierd-plugin-refengine")
     for name in names:
         shutil.copy(rpm(dist, name), debian.path("/srv"))
     debian.shell("rpm --install --nodeps /srv/*.rpm")
@@ -57,9 +59,9 @@ def test_the_rpm(dist: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize("arch", ["amd64", "arm64"])
 def test_they_need_only_what_they_declare(arch: str, dist: Path, tmp_path: Path) -> None:
     needs("readelf", "binutils")
-    for name in ("kvtierd", "kvtierd-plugin-refengine"):
+    for name in ("kvtierd", "kvtierd-memcache", "kvtierd-plugin-refengine"):
         subprocess.run(["dpkg-deb", "--extract", deb(dist, name, arch), tmp_path], check=True)
-    files = [path for path in tmp_path.rglob("*") if ".so" in path.name or path.name == "python3.11"]
+    files = [path for path in tmp_path.rglob("*") if ".so" in path.name or path.name.startswith("python3.")]
     files = [path for path in files if path.is_file() and path.read_bytes()[:4] == b"\x7fELF"]
     said = subprocess.check_output(["readelf", "--dynamic", "--version-info", "--wide", *files], text=True)
     of_glibc = re.compile(r"lib(c|m|dl|rt|pthread|util)\.so|ld-linux")

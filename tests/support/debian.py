@@ -15,13 +15,12 @@ import platformdirs
 ROOT = Path(__file__).parents[2]
 BUILD_SECONDS = 1800
 SUITE = "bookworm"
+GUEST_PYTHON = "3.11"  # of that suite
 # What a host has anyway; systemd for sysusers and systemctl, which work without a running one.
-PACKAGES = (
-    f"python3,python3.{sys.version_info.minor},systemd,passwd,procps,python3-pip,python3-venv,libcap2-bin"
-)
+PACKAGES = "python3,systemd,passwd,procps,python3-pip,python3-venv,libcap2-bin"
 IMAGE_VERSION = 2  # one more when PACKAGES change
 # An image for containers: no systemd, and what docker mounts into it (its init).
-CONTAINER_PACKAGES = f"python3,python3.{sys.version_info.minor},passwd,tini"
+CONTAINER_PACKAGES = "python3,passwd,tini"
 CONTAINER_IMAGE = f"container-{SUITE}-1"
 DEVICES = ("null", "zero", "full", "random", "urandom", "tty")
 # Docker's default set of capabilities.
@@ -96,10 +95,6 @@ def debian_image(
     """
     if os.geteuid() != 0:
         raise CannotHaveError("only root can make a Debian and enter it")
-    if sys.version_info[:2] != (3, 11):
-        raise CannotHaveError(
-            f"Debian {SUITE} has Python 3.11, and the packages are for {sys.version_info[:2]}"
-        )
     for tool in ("mmdebstrap", "unshare", "pivot_root"):
         if shutil.which(tool) is None:
             raise CannotHaveError(f"{tool} is missing: apt-get install mmdebstrap util-linux")

@@ -24,6 +24,8 @@ from pathlib import Path
 import platformdirs
 import pytest
 
+from tests.support.interpreters import MEMCACHE_PYTHON
+
 ROOT = Path(__file__).parents[2]
 runs_the_checkout = pytest.mark.skipif(
     ROOT.is_relative_to("/tmp") or ROOT.is_relative_to("/var/tmp"),
@@ -131,7 +133,8 @@ def _binds() -> list[Path]:
     from kvtierd.node.planning.inputs import emulator_cache_directory
 
     ensure_driver(emulator_cache_directory())  # there is no compiler in the guest
-    wanted = [ROOT, Path(sys.prefix), Path(sys.base_prefix), emulator_cache_directory()]
+    bases = [Path(python).resolve().parents[1] for python in (sys.executable, MEMCACHE_PYTHON)]
+    wanted = [ROOT, Path(sys.prefix), *bases, emulator_cache_directory()]
     return [path for path in wanted if path != Path("/usr") and path.exists()]
 
 

@@ -17,7 +17,7 @@ from kvtierd.node.planning.inputs import emulator_cache_directory
 from tests.support.guest import Guest
 from tests.support.releases import build_driver
 
-PACKAGES = ("kvtierd_", "kvtierd-plugin-vllm_", "kvtierd-plugin-refengine_")
+PACKAGES = ("kvtierd_", "kvtierd-memcache_", "kvtierd-plugin-vllm_", "kvtierd-plugin-refengine_")
 DEB_ARCH = {"x86_64": "amd64", "aarch64": "arm64"}
 APT_GET = ("env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "--yes")
 PAGES = 64

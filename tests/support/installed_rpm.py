@@ -7,11 +7,11 @@ import os
 import subprocess
 from pathlib import Path
 
-from kvpack.nfpm import HOST_PYTHON, LIBRARIES, find_nfpm
+from kvpack.nfpm import LIBRARIES, find_nfpm
 
 from tests.support.installed import Host
 
-NAMES = ("kvtierd-[0-9]", "kvtierd-plugin-vllm-", "kvtierd-plugin-refengine-")
+NAMES = ("kvtierd-[0-9]", "kvtierd-memcache-", "kvtierd-plugin-vllm-", "kvtierd-plugin-refengine-")
 
 
 def rpms(directory: Path, names: tuple[str, ...] = NAMES) -> list[Path]:
@@ -28,7 +28,7 @@ class RpmHost(Host):
         stand_in = {
             "name": "stand-in", "arch": "all", "version": "1", "license": "MIT", "maintainer": "Test <test@example.org>",
             "description": "What this Debian has without rpm's knowledge.",
-            "provides": [*LIBRARIES["rpm"], *HOST_PYTHON["rpm"], "/bin/sh"],
+            "provides": [*LIBRARIES["rpm"], "/bin/sh"],
         }  # fmt: skip
         config, package = self.guest.shared / "stand-in.json", self.guest.shared / "stand-in.rpm"
         config.write_text(json.dumps(stand_in))

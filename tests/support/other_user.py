@@ -2,7 +2,7 @@
 
 import shutil
 import subprocess
-import sysconfig
+import sys
 
 import pytest
 
@@ -14,18 +14,17 @@ def system_python():
     return found
 
 
-def environment_for_every_user(directory):
-    """Makes an environment with this one's packages on the system's Python, and returns its interpreter."""
-    python = system_python()
-    subprocess.run([python, "-m", "venv", "--without-pip", directory], check=True)
-    packages = directory / f"lib/python{sysconfig.get_python_version()}/site-packages"
-    if not packages.is_dir():
-        pytest.skip(f"needs a Python {sysconfig.get_python_version()} that every user can run, as {python}")
-    (packages / "shared.pth").write_text(f"import site; site.addsitedir({sysconfig.get_path('purelib')!r})\n")
-    interpreter = directory / "bin/python"
-    tried = subprocess.run(
-        [interpreter, "-c", "import kvtierd"], user="nobody", cwd="/", capture_output=True, check=False
-    )
-    if tried.returncode:
-        pytest.skip("needs a checkout that every user can read")
-    return interpreter
+def require_own_python_for_every_user():
+    """Returns the tests' own interpreter, if every user can run kvtierd with it."""
+    command = [
+        "setpriv",
+        "--reuid=65534",
+        "--regid=65534",
+        "--clear-groups",
+        sys.executable,
+        "-c",
+        "import kvtierd",
+    ]
+    if subprocess.run(command, cwd="/", capture_output=True, check=False).returncode:
+        pytest.skip("needs a checkout, and a Python for it, that every user can read")
+    return sys.executable

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 from kvpack.contents import SETTINGS_FILE
 from kvpack.nfpm import Package, Release, build_package
-from kvpack.stage import X_Y
 
+from kvtierd.base import installer
 from kvtierd.base.releases import PREVIOUS_RELEASE
 from tests.support.debian import BUILD_SECONDS, build_packages
 from tests.support.guest import ROOT, cached, fill_once
@@ -24,6 +24,7 @@ from tests.support.releases import RELEASES
 
 NEXT_VERSION, OTHER_VERSION = "99.0.0", "99.1.0"
 OTHER_SETTINGS = "# What this version says about its settings.\n"
+RELEASED_PYTHON = "3.11"  # which the packages carried up to 0.7.0
 BUILDS = ROOT / ".cache" / "test-packages"
 NOT_PACKAGED = ("tests", "bench", "plugins/*/tests/*", ".ci", ".github", "Makefile", "CONTRIBUTING.md")
 
@@ -55,8 +56,7 @@ def _digest_sources() -> str:
     exclusions = [f":(exclude){pattern}" for pattern in NOT_PACKAGED]
     list_files = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", *exclusions]
     names = subprocess.check_output(list_files, cwd=ROOT, text=True).split("\0")
-    # The packages carry their own Python if micromamba is there.
-    digest = hashlib.sha256(repr((sys.version, shutil.which("micromamba"))).encode())
+    digest = hashlib.sha256(sys.version.encode())
     for name in sorted(names):
         if (ROOT / name).is_file():
             digest.update(name.encode() + hashlib.sha256((ROOT / name).read_bytes()).digest())
@@ -93,13 +93,14 @@ def released(version: str = PREVIOUS_RELEASE, form: str = "deb") -> Path:
         with tempfile.TemporaryDirectory(dir=out.parent) as source:
             subprocess.run(["tar", "-x", "-C", source], input=archive.stdout, check=True)
             # The build reads the dependencies from what is installed, so a release needs its own environment.
-            set_up = ["make", "-C", source, ".venv/.packages-ready", "VENV=.venv", f"PYTHON={sys.executable}"]
+            base = installer.find_python(RELEASED_PYTHON, out.parent / f"python-{RELEASED_PYTHON}", print)
+            set_up = ["make", "-C", source, ".venv/.packages-ready", "VENV=.venv", f"PYTHON={base}"]
             subprocess.run(set_up, check=True, timeout=900)
             python = f"{source}/.venv/bin/python"
             wheels = str(ROOT / ".cache/packages")
             build(out, "--form", form, "--cache", wheels, "--fast", source=Path(source), python=python)
 
-    return cached(f"packaging/released-{commit}-{X_Y}-{form}", fill)
+    return cached(f"packaging/released-{commit}-{RELEASED_PYTHON}-{form}", fill)
 
 
 def with_other_settings(deb: Path, directory: Path, form: str) -> Path:

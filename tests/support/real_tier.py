@@ -41,6 +41,7 @@ from kvtierd.errors import MemcacheError
 from kvtierd.memcache.rest import MetaClient
 from kvtierd.plan.hardware import series_env
 from kvtierd.workload.demo import free_ports
+from tests.support.interpreters import MEMCACHE_PYTHON
 from tests.support.nodes import RealNode
 from tests.support.waiting import LONGEST_SECONDS, wait_until
 
@@ -216,7 +217,7 @@ class RealTier:
         enter: What is put in front of every command that is started from now on, such as ``NetLab.enter(1)``.
     """
 
-    def __init__(self, root: Path, driver: EmulatedDriver, *, python: str = sys.executable) -> None:
+    def __init__(self, root: Path, driver: EmulatedDriver, *, python: str = MEMCACHE_PYTHON) -> None:
         self.root, self.driver, self.python = root, driver, python
         self.work = root / "work"
         self.work.mkdir(parents=True)

@@ -1,18 +1,24 @@
 """The releases' own code, from the history."""
 
-import hashlib
+import fcntl
 import os
-import re
 import subprocess
 import sys
 import sysconfig
 import tempfile
-import venv
 from pathlib import Path
 
 import pytest
 
+from kvtierd.base import installer, memcache_home
 from kvtierd.base.releases import PREVIOUS_RELEASE
+from tests.support.interpreters import (
+    MEMCACHE_PYTHON,
+    empty_memcache_python,
+    own_python_with,
+    site_of,
+    write_paths,
+)
 
 CHECKOUT = Path(__file__).parents[2]
 RELEASES = {
@@ -31,7 +37,6 @@ BEFORE_0_3 = ("0.1.0", "0.2.0")
 BEFORE_0_4 = (*BEFORE_0_3, "0.3.0")
 LIBRARIES_CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvtierd" / "releases"
 LOCK = "requirements.lock"
-DROPPED_LIBRARIES = "dropped-libraries"  # a link in a release's source
 
 
 def unpack(version, directory):
@@ -46,63 +51,38 @@ def unpack(version, directory):
     return directory
 
 
-def unpack_with_gateway(version: str, directory: Path) -> Path:
-    """As ``unpack``, and adds the libraries that only the release's lock has, such as the SMG of 0.7.0's gateway.
-
-    The first call on a machine downloads them.
-    """
-    source = unpack(version, directory)
-    argv = ["git", "-C", str(CHECKOUT), "show", f"{RELEASES.get(version, version)}:{LOCK}"]
-    theirs = _read_lock(subprocess.check_output(argv, text=True))
-    ours = _read_lock((CHECKOUT / LOCK).read_text())
-    if dropped := "".join(entry for name, entry in theirs.items() if name not in ours):
-        (source / DROPPED_LIBRARIES).symlink_to(_fetch_libraries(dropped))
-    return source
-
-
-def _read_lock(text: str) -> dict[str, str]:
-    """Returns each library's entries, with their hashes."""
-    entries: dict[str, str] = {}
-    for entry in re.finditer(r"^([\w.-]+)==.*\n(?: .*\n)*", text, re.MULTILINE):
-        entries[entry[1]] = entries.get(entry[1], "") + entry[0]
-    return entries
-
-
-def _fetch_libraries(lock: str) -> Path:
-    """Returns the cached directory with these libraries. It appears whole or not at all."""
-    digest = hashlib.sha256(lock.encode()).hexdigest()[:16]
-    cached = LIBRARIES_CACHE / f"{digest}-{sysconfig.get_config_var('SOABI')}"
-    if cached.is_dir():
-        return cached
-    LIBRARIES_CACHE.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=LIBRARIES_CACHE) as partial:
-        requirements = Path(partial, LOCK)
-        requirements.write_text(lock)
-        target = Path(partial, "libraries")
-        installer = [sys.executable, "-I", CHECKOUT / "packaging" / "install.py"]
-        options = ["--quiet", "--require-hashes", "--target", target, "-r", requirements]
-        subprocess.run([*installer, *options], check=True, timeout=500)
-        try:
-            target.rename(cached)
-        except OSError:
-            if not cached.is_dir():  # otherwise another test was faster
-                raise
-    return cached
-
-
 def install(source, environment):
-    """Makes this interpreter import kvtierd and its plugins from ``source``, and the libraries from ours."""
-    if not environment.exists():
-        venv.create(environment, symlinks=True)
-    (site,) = environment.glob("lib/python*/site-packages")
-    paths = [
-        source,
-        *source.glob("plugins/*/src"),
-        sysconfig.get_path("purelib"),
-        *source.glob(DROPPED_LIBRARIES),
-    ]
-    (site / "kvtierd.pth").write_text("".join(f"{path}\n" for path in paths))
-    return str(environment / "bin" / "python")
+    """Makes or replaces an environment that imports kvtierd and its plugins from ``source``. Returns its interpreter.
+
+    Up to 0.7.0, kvtierd ran in MemCache's interpreter. Such a source gets that Python and 0.7.0's libraries.
+    """
+    paths = [source, *source.glob("plugins/*/src")]
+    if (source / "kvtierd/base/memcache_home.py").exists():
+        return str(own_python_with(environment, *paths))
+    python = empty_memcache_python(environment)
+    write_paths(environment, *paths, _fetch_libraries("0.7.0"))
+    for metadata in Path(sysconfig.get_path("purelib")).glob("kvtierd*.dist-info"):  # for the entry points
+        (site_of(environment) / metadata.name).symlink_to(metadata)
+    return str(python)
+
+
+def _fetch_libraries(version: str) -> Path:
+    """Returns the cached directory with the libraries of a release's lock. The first call downloads them."""
+    cached = LIBRARIES_CACHE / f"{RELEASES[version]}-{memcache_home.PYTHON_VERSION}"
+    LIBRARIES_CACHE.mkdir(parents=True, exist_ok=True)
+    with (LIBRARIES_CACHE / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not cached.is_dir():
+            with tempfile.TemporaryDirectory(dir=LIBRARIES_CACHE) as partial:
+                requirements = Path(partial, LOCK)
+                show = ["git", "-C", CHECKOUT, "show", f"{RELEASES[version]}:{LOCK}"]
+                requirements.write_bytes(subprocess.check_output(show))
+                target = Path(partial, "libraries")
+                installer.install(
+                    MEMCACHE_PYTHON, ["--require-hashes", f"--target={target}", f"-r{requirements}"]
+                )
+                target.rename(cached)  # whole or not at all
+    return cached
 
 
 def build_driver(version, cache):

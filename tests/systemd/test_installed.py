@@ -268,7 +268,7 @@ def test_a_stop_of_the_daemon_leaves_its_units(host: Host, started: dict[str, in
 
 
 def test_removal_stops_everything_and_a_purge_leaves_nothing(host: Host, started: dict[str, int]) -> None:
-    names = ("kvtierd-plugin-refengine", "kvtierd-plugin-vllm", "kvtierd")
+    names = ("kvtierd-plugin-refengine", "kvtierd-plugin-vllm", "kvtierd", "kvtierd-memcache")
     host.run("dpkg", "--remove", *names)
     for pid in started.values():
         assert host.guest.run("test", "-d", f"/proc/{pid}", check=False).returncode != 0

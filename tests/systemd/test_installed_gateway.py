@@ -178,7 +178,7 @@ def test_in_a_cluster_the_door_runs_as_the_gateways_user_and_chooses(host: Host)
 def test_removing_kvtierd_stops_the_gateway_before_the_engine(host: Host) -> None:
     started = list_ready_pids(host)
     cursor = json.loads(host.run("journalctl", "--output=json", "--lines=1", "_PID=1"))["__CURSOR"]
-    host.remove("kvtierd")
+    host.remove("kvtierd-memcache")  # and so kvtierd, which depends on it
     assert running(host, started) == set()
     lines = host.run("journalctl", "--output=json", f"--after-cursor={cursor}", "_PID=1").splitlines()
     entries = [e for e in map(json.loads, lines) if e.get("UNIT", "").startswith("kvtier-")]

@@ -96,3 +96,21 @@ def test_its_endpoint_is_refused_under_the_previous_release_until_it_restarts(ho
     host.install("next")
     assert host.pids()["kvtier-engine-ref"] == units["kvtier-engine-ref"], host.run("kvtierctl", "events")
     assert host.status()["version"] == __version__
+
+
+@pytest.mark.parametrize("release", [PREVIOUS_RELEASE])
+def test_units_that_outlived_their_python_are_purged_and_start_anew_in_memcaches(host: Host) -> None:
+    disk_access = "/usr/lib/kvtierd/lib/python3.11/site-packages/kvtierd/units/systemd/disk_access.py"
+    stop_command = ("/usr/lib/kvtierd/bin/python3.11", "-I", disk_access, "revoke", "kvtier-engine")
+    host.run(*stop_command)
+    old = host.daemon_pid()
+    host.install("next")
+    host.until_another_daemon(old, 60)
+    host.pids()
+
+    host.run(*stop_command)  # systemd still has it for a holder with disks
+    host.run("kvtierctl", "purge", "--yes")
+    host.run("kvtierctl", "restart", "ref")
+    engine = host.pids()["kvtier-engine-ref"]
+    assert host.run("readlink", f"/proc/{engine}/exe").startswith("/usr/lib/kvtierd/memcache/bin/python")
+    assert "emptied: from L3" in host.run("kvtierctl", "verify", "ref", "--yes")

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from kvtierd import __version__
-from kvtierd.base.releases import TOO_OLD
+from kvtierd.base.releases import PREVIOUS_RELEASE, TOO_OLD
 from tests.support.debian import commands
 from tests.support.guest import INSTALLING, CannotBootError, Guest, booted
-from tests.support.installed import PAGES, debs
-from tests.support.installed_rpm import NAMES, RpmHost, rpms
+from tests.support.installed import ENGINE_PORT, PAGES, debs
+from tests.support.installed_rpm import RpmHost, rpms
 from tests.support.packages import NEXT_VERSION, OTHER_SETTINGS, OTHER_VERSION, released, with_other_settings
 from tests.support.releases import TOO_OLD_RELEASE
 
@@ -129,7 +129,7 @@ def test_a_service_that_does_not_run_is_not_started_by_an_upgrade(
 def test_removal_stops_everything_and_gives_the_hugepages_back(
     host: RpmHost, started: dict[str, int]
 ) -> None:
-    said = host.run("dnf", "remove", "kvtierd")
+    said = host.run("dnf", "remove", "kvtierd", "kvtierd-memcache")
     assert "scriptlet failed" not in said, said
     for pid in started.values():
         assert host.guest.run("test", "-d", f"/proc/{pid}", check=False).returncode != 0
@@ -159,13 +159,34 @@ def test_too_old_a_release_is_refused_until_its_units_are_stopped(dist: Path) ->
         host.type(["$EDITOR /etc/kvtierd/kvtierd.toml", "systemctl enable --now kvtierd"])
         units = host.pids()
 
-        assert TOO_OLD.code in host.type(["dnf upgrade dist/*.rpm"], directory="/mnt/next", check=False)
+        assert TOO_OLD.code in host.type(["dnf install dist/*.rpm"], directory="/mnt/next", check=False)
         versions = host.run("rpm", "--query", "--all", "--queryformat", "%{VERSION} ", "kvtierd*")
-        assert versions.split() == [TOO_OLD_RELEASE] * len(NAMES)
+        assert versions.split() == [TOO_OLD_RELEASE] * len(rpms(released(TOO_OLD_RELEASE, "rpm")))
         assert host.pids() == units
 
         host.run("kvtierctl", "stop", "--all")
-        host.install("next")
+        host.type(["dnf install dist/*.rpm"], directory="/mnt/next")
         host.run("kvtierctl", "start", "--all")
         assert host.pids().keys() == units.keys()
+        assert host.status()["version"] == __version__
+
+
+def test_the_previous_release_is_upgraded_under_a_running_engine(dist: Path) -> None:
+    with booted("rpm-release", extra=INSTALLING) as guest:
+        host = RpmHost(guest, (released(PREVIOUS_RELEASE, "rpm"), dist), find=rpms)
+        host.prepare()
+        host.type(["dnf install dist/*.rpm"])
+        host.allow_emulation(PREVIOUS_RELEASE)
+        host.stand_in_for_hugepages()
+        host.type(["$EDITOR /etc/kvtierd/kvtierd.toml", "systemctl enable --now kvtierd"])
+        units = host.pids()
+        old = host.daemon_pid()
+        (command,) = commands("rpm")
+
+        with host.load(ENGINE_PORT) as results:
+            host.type([command.replace("x86_64", os.uname().machine)], directory="/mnt/next/dist")
+            host.until_another_daemon(old, 60)
+            assert host.pids() == units
+
+        assert set(results) == {"ok"}
         assert host.status()["version"] == __version__

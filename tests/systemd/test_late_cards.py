@@ -18,6 +18,7 @@ import pytest
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.node.planning.inputs import emulator_cache_directory
 from tests.support.guest import ROOT, CannotBootError, Guest, booted, image, runs_the_checkout
+from tests.support.interpreters import MEMCACHE_PYTHON
 
 pytestmark = [pytest.mark.release, pytest.mark.root, pytest.mark.real, pytest.mark.timeout(600)]
 LATE_SECONDS = 90
@@ -40,7 +41,7 @@ def install(guest: Guest, series: str) -> None:
     scripts = {
         "/usr/sbin/kvtierd": f'exec {sys.executable} -m kvtierd.daemon "$@"',
         "/usr/bin/kvtierctl": f'exec {sys.executable} -m kvtierd.cli "$@"',
-        "/usr/local/bin/python-with-driver": f'{variables} exec {sys.executable} "$@"',
+        "/usr/local/bin/python-with-driver": f'{variables} exec {MEMCACHE_PYTHON} "$@"',
         "/usr/local/bin/npu-smi": f'[ -e /dev/davinci0 ] && [ "$*" = info ] && exec cat {ANSWERS}/a2-910b3.txt\n'
         f"cat {ANSWERS}/driver-fault.txt; exit 1",
     }

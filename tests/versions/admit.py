@@ -6,7 +6,6 @@ The candidate gets the name of a release that is admitted already, so that the d
 from __future__ import annotations
 
 import argparse
-import importlib.machinery
 import os
 import re
 import shutil
@@ -16,17 +15,19 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NoReturn
 
+from kvtierd.base import memcache_home
 from kvtierd.mmc_conf.versions import GATED_VERSIONS
 from tests.check.report import StageResult, render_report
 from tests.check.requirements import ROOT, explain_unmet
 from tests.check.runner import interrupt_on_signals, run_stages
 from tests.check.stages import ADMISSION_STAGES
-from tests.versions.interpreters import make_interpreter
+from tests.support.interpreters import memcache_python_with, own_python_with
 from tests.versions.wheels import pip_install
 
 DIRECTORY = ROOT / ".cache" / "admit"
 DISTRIBUTIONS = ("memcache_hybrid", "memfabric_hybrid")
 ADMITTED_NAME = max(GATED_VERSIONS)
+MODULE_SUFFIX = f".cpython-{memcache_home.PYTHON_VERSION.replace('.', '')}-{os.uname().machine}-linux-gnu.so"
 _VERSION_FIELD = re.compile(r"^Version: (.*)$", re.MULTILINE)
 
 
@@ -57,11 +58,10 @@ def rename_candidate(packages: Path) -> str:
         text = metadata.read_text(encoding="utf-8")
         versions.append(_VERSION_FIELD.findall(text)[0])
         metadata.write_text(_VERSION_FIELD.sub(f"Version: {ADMITTED_NAME}", text, count=1), encoding="utf-8")
-    suffix = importlib.machinery.EXTENSION_SUFFIXES[0]
-    if not any(packages.glob(f"memcache_hybrid/*{suffix}")):
+    if not any(packages.glob(f"memcache_hybrid/*{MODULE_SUFFIX}")):
         raise CandidateError(
-            f"it has no module *{suffix}, so it is for another Python or processor:"
-            " run this on its processor, with PYTHON= set to its version of Python"
+            f"it has no module *{MODULE_SUFFIX}, so it is for another Python or processor:"
+            f" run this on its processor, with its wheels for Python {memcache_home.PYTHON_VERSION}"
         )
     return versions[0]
 
@@ -109,8 +109,9 @@ def main() -> NoReturn:
         version = rename_candidate(DIRECTORY / "packages")
     except CandidateError as error:
         parser.error(str(error))
-    # The tests start their daemons, MetaServices and clients with the interpreter that they run in.
-    python = make_interpreter(DIRECTORY / "packages", DIRECTORY / "venv")
+    # The tests find MemCache's environment in the one that they run in.
+    memcache_python_with(DIRECTORY / "memcache", DIRECTORY / "packages")
+    python = own_python_with(DIRECTORY / "venv", memcache=DIRECTORY / "memcache")
     os.execv(python, [python, "-m", "tests.versions.admit", "--installed", version])
 
 

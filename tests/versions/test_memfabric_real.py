@@ -2,13 +2,13 @@
 
 import itertools
 import shutil
-import sys
 from pathlib import Path
 
 import pytest
 
 from kvtierd.emulator.build import ensure_driver
 from tests.support import stand_in_torch
+from tests.support.interpreters import MEMCACHE_PYTHON
 from tests.support.real_tier import RealTier
 from tests.support.waiting import wait_until
 from tests.versions.wheels import STALLS_IN_JOINS, directory_of
@@ -40,7 +40,7 @@ class TransferRank:
 
     def __init__(self, tier, role):
         env = {"ASCEND_MF_STORE_URL": f"tcp://127.0.0.1:{tier.store_port}"}
-        self.unit = tier.spawn(role, [sys.executable, str(HERE / "transfer_rank.py"), role], env)
+        self.unit = tier.spawn(role, [MEMCACHE_PYTHON, str(HERE / "transfer_rank.py"), role], env)
         self.target = self._answer("ready")
 
     def _answer(self, label):

@@ -9,6 +9,8 @@ import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
+from kvtierd.base import memcache_home
+
 # memcache-hybrid -> memfabric-hybrid
 RELEASES = {
     "1.0.0": "1.0.0",
@@ -25,11 +27,21 @@ CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvti
 
 
 def directory_of(version: str) -> Path:
-    return CACHE / f"{version}-{RELEASES[version]}-{sys.implementation.cache_tag}"
+    return CACHE / f"{version}-{RELEASES[version]}-{memcache_home.PYTHON_VERSION}"
 
 
 def pip_install(wheels: Sequence[str], target: Path) -> None:
-    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-deps"]
+    pip = [
+        sys.executable,
+        "-m",
+        "pip",
+        "--python",
+        memcache_home.PYTHON,
+        "install",
+        "--quiet",
+        "--disable-pip-version-check",
+        "--no-deps",
+    ]
     subprocess.run([*pip, "--only-binary", ":all:", "--target", target, *wheels], check=True, timeout=600)
 
 

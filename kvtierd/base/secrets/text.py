@@ -13,8 +13,7 @@ from typing import Final, NamedTuple
 from kvtierd.base.secrets.files import MASK
 from kvtierd.base.secrets.rules import has_multiword_value, is_no_secret, is_secret_name
 
-# Repetitions are possessive or bounded: a line of 64 KiB must not take a minute. A group is repeated as (?>(?:...)*),
-# because (?:...)*+ matches too much before Python 3.11.5, and Debian 12 has 3.11.2.
+# Repetitions are possessive or bounded: a line of 64 KiB must not take a minute.
 OPTION: Final = r"""(?:--[A-Za-z]|-[A-Za-z][a-z-]*+\d{0,3}+(?![^\s=.:"'\\]))"""
 """How an option begins: ``--port``, ``-tp``, ``-O3``. A secret may begin with a dash too: ``-xK9q`` is no option."""
 # A string on one line, with its quotes and escapes: "a\"b" or 'ab'.

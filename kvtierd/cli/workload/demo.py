@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
-from kvtierd.cli.common import JsonOption, print_json, print_text, warn_of_ignored
+from kvtierd.cli.common import JsonOption, print_json, print_text, warn, warn_of_ignored, was_given
 from kvtierd.cli.progress import ProgressLine
 from kvtierd.control.messages import message_dict
 from kvtierd.errors import KvtierError, UsageError
@@ -142,11 +142,12 @@ def demo(
     passes [{name, ttft_seconds, prompt_tokens, l1_tokens, l3_tokens, computed_tokens}], same_output, seconds, status,
     comparison {runs, files}.
     """
-    from kvtierd.tools.optional_imports import check_demo_packages
+    from kvtierd.base.extras import install_hint
+    from kvtierd.memcache.install import ensure_environment
+    from kvtierd.tools.optional_imports import can_compare, check_demo_packages
     from kvtierd.workload.demo import wait_for_settled_status
     from kvtierd.workload.demo_errors import reword_errors
 
-    started = time.monotonic()
     interrupted: list[int] = []
 
     def record_signal_and_interrupt(number: int, _: object) -> None:
@@ -162,9 +163,16 @@ def demo(
     elif comparison:
         warn_of_ignored(context, "with a real engine", "comparison")
     comparison = comparison and engine == REFERENCE_ENGINE
+    if comparison and not was_given(context, "comparison") and not can_compare():
+        warn(
+            f"the demo leaves out its comparison, which needs the extra workload: {install_hint('workload')}"
+        )
+        comparison = False
     check_demo_packages(PLUGINS.get(engine, ""), comparison=comparison)
     with ProgressLine(quiet=as_json) as show:
         say = _StepPrinter(show, quiet=as_json)
+        ensure_environment(say.begin_step)
+        started = time.monotonic()
         say.begin_step("Starting MemCache's MetaService, a pool and the engine")
         # Entering the node starts its daemon. The node cleans up when the block is left, and when its start fails.
         with reword_errors(), _make_demo_node(say, engine, python, str(model or HUB_MODEL)) as node:

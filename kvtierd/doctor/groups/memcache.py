@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvtierd.base import memcache_home
 import os
 import re
 from urllib.parse import urlsplit
@@ -101,6 +102,8 @@ def _check_install(context: CheckContext, install: MemcacheInstall) -> Outcome:
     detail = f"{install.python or install.home}: memcache-hybrid {cache}, memfabric-hybrid {fabric}"
     if cache.split(".")[:2] == fabric.split(".")[:2]:
         return ok(detail)
+    if install.python == memcache_home.PYTHON:  # it has no pip
+        return warn(detail, memcache_home.install_command())
     if install.python:
         return warn(detail, f"{install.python} -m pip install {format_pip_requirements(cache)}")
     return warn(detail, f"install MemFabric's run package {cache}")

@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 
 from pydantic import Field
 
+from kvtierd.base import memcache_home
 from kvtierd.host.view import HostView
 from kvtierd.mmc_conf.versions import format_pip_requirements
 from kvtierd.plan.inventory import MemcacheInstall, Record
@@ -213,11 +214,11 @@ def _wheel_problem(
     missing = [name for name in ("memcache_hybrid", "memfabric_hybrid") if name not in versions]
     installed = versions.get("memcache_hybrid")
     requirements = format_pip_requirements(installed) if installed else "memcache-hybrid memfabric-hybrid"
+    fault = f"{' and '.join(missing)} not installed in {python} (Python {python_version})"
+    if missing and memcache_home.is_own_python(python):
+        return f"{fault}; {_own_environment_remedy(python)}"
     if missing:
-        text = (
-            f"{' and '.join(missing)} not installed in {python} (Python {python_version}); "
-            f"run: {python} -m pip install {requirements}"
-        )
+        text = f"{fault}; run: {python} -m pip install {requirements}"
         if not re.match(r"3\.1[0-3]\.", python_version):
             text += " (there are wheels for CPython 3.10 to 3.13 only)"
         return text
@@ -227,6 +228,13 @@ def _wheel_problem(
             f"run: {python} -m pip install --force-reinstall {requirements}"
         )
     return None
+
+
+def _own_environment_remedy(python: str) -> str:
+    is_elsewhere = python != memcache_home.default_python()  # so the settings name kvtierd's interpreter
+    if is_elsewhere:
+        return f"MemCache has an environment of its own: write {memcache_home.PYTHON} instead"
+    return f"run: {memcache_home.install_command()}"
 
 
 def _memfabric_home(home: str) -> str:

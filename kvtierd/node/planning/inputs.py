@@ -17,6 +17,7 @@ import platformdirs
 
 from kvtierd.base.accounts import find_account
 from kvtierd.base.extras import is_packaged
+from kvtierd.base.memcache_home import default_python
 from kvtierd.base.system_calls import system_call
 from kvtierd.base.text_files import TextFileError, read_json
 from kvtierd.emulator.build import ensure_driver, locate_driver
@@ -183,7 +184,7 @@ async def inventory_of_this_host(
     preferred = settings.meta.python if settings.meta.runner == "host" else None
     engine_pythons = [e.python for e in settings.engine if e.python and e.runner == "host"]
     # The order matters: the first is also the interpreter of the engines that name none.
-    pythons = list(dict.fromkeys([preferred or sys.executable, *engine_pythons]))
+    pythons = list(dict.fromkeys([preferred or default_python(has_pool=settings.has_pool), *engine_pythons]))
     packages = sorted({d.package for d in plugins.drivers.values() if d.package})
     homes = (
         (settings.meta.home,) if settings.meta.runtime == "binary" and settings.meta.runner == "host" else ()
@@ -211,7 +212,7 @@ async def inventory_of_this_host(
     environments = await asker.probe_environments(packages, cache, command_seconds or ASK_SECONDS)
     inventory = inventory.model_copy(update={"environments": environments})
     engines = installed_engines(
-        asker, plugins, inventory, default_python=pythons[0], further_words=further_words
+        asker, plugins, inventory, fallback_python=pythons[0], further_words=further_words
     )
     if command_seconds is None:
         profiles = await ask_engines(engines, cache, failed=_FAILED_QUERIES)
@@ -237,7 +238,7 @@ def installed_engines(
     plugins: PluginSet,
     inventory: Inventory,
     *,
-    default_python: str,
+    fallback_python: str,
     further_words: Sequence[tuple[str, str]] = (),
 ) -> list[Installation]:
     """Returns the distinct installations of the settings' engines that can be asked for their options.
@@ -253,7 +254,7 @@ def installed_engines(
     for engine in asker.settings.engine:
         driver = plugins.bounded.get(engine.plugin)
         start = find_start_environment(asker.settings, engine, inventory)
-        install = start.install if start.image else inventory.install_in(engine.python or default_python)
+        install = start.install if start.image else inventory.install_in(engine.python or fallback_python)
         if driver is None or install is None or driver.package not in install.packages:
             continue
         python = install.python or start.python

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator
 
 from kvtierd.base.accounts import find_non_root_writer
+from kvtierd.base.memcache_home import is_own_python
 from kvtierd.plan.environment import SEARCH_PATHS
 from kvtierd.plan.model import NodePlan, Note, UnitSpec
 from kvtierd.plan.runner.toolchain import UNIT_PATH, without_emulation
@@ -46,10 +47,10 @@ def _code_paths(unit: UnitSpec) -> Iterator[tuple[str, str]]:
 
     Relative paths, and entries of search paths that do not exist, are skipped.
 
-    kvtierd's own interpreter and PATH are left out, since they are trusted already.
+    kvtierd's own interpreters and PATH are left out, since they are trusted already.
     """
     program = without_emulation(unit.argv)[0]
-    if program.startswith("/") and program != sys.executable:
+    if program.startswith("/") and not is_own_python(program):
         yield program, f"runs {program}"
     for name in sorted({*SEARCH_PATHS, "LD_PRELOAD"}):
         for entry in unit.env.get(name, "").split(":"):

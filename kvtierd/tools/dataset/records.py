@@ -31,7 +31,6 @@ TEXT_ERROR_CODES: Final = {
     "encoding": "dataset.encoding",
     "damaged": "dataset.damaged",
     "lfs-pointer": "dataset.lfs-pointer",
-    "missing-package": "workload.missing-package",
 }
 _HEAD_BYTES: Final = 256 * 1024
 # A line that looks like one whole object: {"question": "..."}

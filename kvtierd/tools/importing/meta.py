@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from kvtierd.base import memcache_home
 from kvtierd.base.wording import join_names
 from kvtierd.settings.model import PathsSettings
 
@@ -19,22 +19,25 @@ def choose_meta_runner(engines: Sequence[Table], *, has_pool: bool) -> dict[str,
     """Returns the ``[meta]`` settings (runner, image, python, user) that give it an engine's MemCache and rights.
 
     If all engines have one user, these are the first engine's settings, or empty without a pool. With several users,
-    only an engine of root is copied; without a suitable one, or without a pool, the interpreter is kvtierd's own.
+    only an engine of root is copied; without a suitable one, or without a pool, the interpreter is MemCache's own.
     """
     if len(_distinct_users(engines)) == 1:
         return _runner_settings(engines[0]) if has_pool else {}
     # Every engine on the host loads MemCache's libraries from [meta] python, or else from any engine's interpreter.
     # With several users, these must be root's, even without a pool.
     if not has_pool:
-        return {"python": sys.executable}
+        return {"python": memcache_home.PYTHON}
     on_host = [engine for engine in engines if "image" not in engine]
     for engine in on_host:
         if "user" not in engine:
-            return {"python": sys.executable} | _runner_settings(engine)
+            return {"python": memcache_home.PYTHON} | _runner_settings(engine)
     for engine in engines:
         if "user" not in engine and len(_distinct_users(on_host)) <= 1:
             return _runner_settings(engine)
-    return {"python": sys.executable, "user": next(engine["user"] for engine in engines if "user" in engine)}
+    return {
+        "python": memcache_home.PYTHON,
+        "user": next(engine["user"] for engine in engines if "user" in engine),
+    }
 
 
 def meta_user_remarks(meta: Table, engines: Sequence[Table]) -> Iterator[str]:

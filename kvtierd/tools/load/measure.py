@@ -69,8 +69,6 @@ def time_per_output_token(
 
 def percentiles(values: Sequence[float]) -> dict[int, float]:
     """Returns the percentiles 1 to 99 of at least one value, with linear interpolation (numpy's default)."""
-    if len(values) == 1:  # ``quantiles`` needs two before Python 3.13
-        return dict.fromkeys(range(1, 100), values[0])
     return dict(enumerate(statistics.quantiles(values, n=100, method="inclusive"), 1))
 
 

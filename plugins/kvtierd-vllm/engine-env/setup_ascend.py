@@ -187,7 +187,7 @@ def digest(*texts: str) -> str:
 
 def set_up(version: str, stack: Stack, force: bool) -> None:
     """Make the environment, or renew what has changed. The stamp has a hash of the packages and one of the rest."""
-    base.set_up(BELOW, sys.executable, False)
+    base.set_up(BELOW, None, False)
     directory = BELOW.with_name(f"vllm-ascend-cpu-{version}")
     packages = digest((BELOW / base.STAMP).read_text(), *stack.wheels, stack.ascend, *stack.with_dependencies)
     own = digest(*(file.read_text() for file in (Path(__file__), *sorted(STAND_INS.glob("*.py")))))

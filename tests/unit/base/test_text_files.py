@@ -1,8 +1,8 @@
 import gzip
 import lzma
 import os
-import sys
 import tracemalloc
+from compression import zstd
 from pathlib import Path
 from unittest import mock
 
@@ -23,7 +23,6 @@ from kvtierd.base.text_files import (
 )
 from kvtierd.errors import WorkloadError
 from kvtierd.node.planning.inputs import read_inventory
-from tests.support.zstd import zstd
 
 BOM = b"\xef\xbb\xbf"
 PACKINGS = [(bytes, ""), (gzip.compress, ".1.gz"), (zstd.compress, ".zst")]
@@ -149,11 +148,6 @@ def test_limits_bound_the_memory_for_one_endless_line(file, pack, suffix):
     finally:
         tracemalloc.stop()
     assert peak_bytes < 15_000_000
-
-
-def test_zstd_without_its_package_names_the_package(file, monkeypatch):
-    monkeypatch.setitem(sys.modules, zstd.__name__.partition(".")[0], None)
-    assert error_of(read_text, file(zstd.compress(b"text"), ".zst")).kind == "missing-package"
 
 
 @pytest.mark.parametrize("above", [b"", BOM, b"Welcome\r\n\r\n[sudo] password:\n[2026-01-01] {ok}\n[1] 42\n"])

@@ -8,13 +8,19 @@ import pytest
 from tests.check.outcomes import Outcome
 from tests.check.report import StageResult
 from tests.check.stages import ADMISSION_STAGES
-from tests.versions.admit import CandidateError, copy_candidate, rename_candidate, render_verdict
+from tests.versions.admit import (
+    MODULE_SUFFIX,
+    CandidateError,
+    copy_candidate,
+    rename_candidate,
+    render_verdict,
+)
 
 
 def site_packages(directory, names=("memcache_hybrid", "memfabric_hybrid", "torch"), suffix=None):
     for name in names:
         (directory / name).mkdir(parents=True)
-        (directory / name / f"_module{suffix or importlib.machinery.EXTENSION_SUFFIXES[0]}").touch()
+        (directory / name / f"_module{suffix or MODULE_SUFFIX}").touch()
         (directory / f"{name}-1.3.1.dist-info").mkdir()
         (directory / f"{name}-1.3.1.dist-info" / "METADATA").write_text(f"Name: {name}\nVersion: 1.3.1\n")
     return directory

@@ -17,6 +17,7 @@ from kvtierd.emulator import REDIRECT_LIBRARY
 from kvtierd.emulator.launch import EXIT_CANNOT_ENTER, prepare
 from kvtierd.emulator.memory import cleanup, share_memory, shm_dir_for
 from tests.support.mentions import Mentions
+from tests.support.other_user import require_own_python_for_every_user
 
 REPOSITORY = Path(kvtierd.__file__).parent.parent
 LOOK = """
@@ -141,12 +142,9 @@ def test_an_ordinary_user_gets_the_same(prepared: bool, ascend_home: Path) -> No
             "needs root to become another user; every other test here already runs as an ordinary one"
         )
     nobody = 65534
-    python = shutil.which("python3", path="/usr/bin:/bin")
+    python = require_own_python_for_every_user()
     become = ["setpriv", f"--reuid={nobody}", f"--regid={nobody}", "--clear-groups"]
-    probe = "import sys, kvtierd.errors; sys.exit(sys.version_info < (3, 11))"
     env = {"PATH": "/usr/bin:/bin", "PYTHONPATH": str(REPOSITORY), "PYTHONDONTWRITEBYTECODE": "1"}
-    if not python or not succeeds(*become, python, "-c", probe, env=env):
-        pytest.skip("nobody has no Python >= 3.11 that can read this checkout")
     # pytest's tmp_path is closed to others.
     base = Path(tempfile.mkdtemp(prefix="kvtierd-test-nobody-", dir="/tmp"))
     base.chmod(0o755)

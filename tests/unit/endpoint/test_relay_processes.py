@@ -84,9 +84,7 @@ async def master(tmp_path: Path) -> AsyncIterator[Master]:
         assert "Traceback" not in master.node.log
     finally:
         for client in master.opened:
-            # Python 3.11.2 raises if a TLS transport is aborted after a second close.
-            if not client.writer.is_closing():
-                client.writer.transport.abort()
+            client.writer.transport.abort()
         await cluster.close()
 
 

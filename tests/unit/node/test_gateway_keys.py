@@ -135,7 +135,6 @@ async def lab(tmp_path, monkeypatch):
     return lab
 
 
-@pytest.mark.memcache_wheel
 async def test_only_apply_restarts_the_gateway_and_the_note_lasts_until_it_has_the_key(lab):
     lab.key.write_text(NEW)
     preview = await lab.applier.preview()
@@ -150,7 +149,6 @@ async def test_only_apply_restarts_the_gateway_and_the_note_lasts_until_it_has_t
     assert await lab.notes() == []
 
 
-@pytest.mark.memcache_wheel
 async def test_a_key_that_is_replaced_during_a_start_is_not_missed(lab):
     record_keys = await lab.prepare_start()
     lab.key.write_text(NEW)
@@ -174,7 +172,6 @@ def mismatch(lab):
         (mismatch, "not a server certificate and its unencrypted key"),
     ],
 )
-@pytest.mark.memcache_wheel
 async def test_an_invalid_file_leaves_the_gateway_alone(lab, spoil, cause):
     spoil(lab)
     for attempt in (lab.applier.preview, functools.partial(lab.applier.reload, True)):
@@ -183,7 +180,6 @@ async def test_an_invalid_file_leaves_the_gateway_alone(lab, spoil, cause):
     assert (lab.queued(), lab.node.plan_problem) == ([], None)
 
 
-@pytest.mark.memcache_wheel
 async def test_an_invalid_file_holds_up_only_a_change_of_the_gateway(lab):
     mismatch(lab)
     lab.write(high=80)
@@ -197,7 +193,6 @@ async def test_an_invalid_file_holds_up_only_a_change_of_the_gateway(lab):
     assert GATEWAY not in lab.queued()
 
 
-@pytest.mark.memcache_wheel
 async def test_an_expired_certificate_is_not_brought_and_keeps_no_old_key_valid(lab, monkeypatch):
     monkeypatch.setattr("kvtierd.doctor.gateway_precheck.unix_seconds", lambda: 1e10)
     lab.key.write_text(NEW)
@@ -207,7 +202,6 @@ async def test_an_expired_certificate_is_not_brought_and_keeps_no_old_key_valid(
         await lab.applier.preview()
 
 
-@pytest.mark.memcache_wheel
 async def test_a_file_that_does_not_answer_blocks_no_start(lab, monkeypatch):
     answers = threading.Event()
     monkeypatch.setattr(gateway_keys, "READ_SECONDS", 0.01)

@@ -67,7 +67,6 @@ def test_an_engine_may_get_another_model_unless_it_is_the_gateways_last(tmp_path
         refuse_gateway_without_engines(node_beside(tmp_path, gateway_model="/weights/1"), new)
 
 
-@pytest.mark.memcache_wheel
 async def test_apply_and_its_dry_run_make_the_check(tmp_path, monkeypatch):
     node = emulated_node(tmp_path, monkeypatch)
     applier = make_applier(node)

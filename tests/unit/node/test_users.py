@@ -343,7 +343,6 @@ async def test_the_pool_is_purged_by_the_interpreter_s_owner(place: Path) -> Non
     assert ran_as(python) == AS_USER
 
 
-@pytest.mark.memcache_wheel
 async def test_the_purge_is_the_meta_service_s_user_s(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     node = emulated_node(place, monkeypatch)
     applier = make_applier(node)

@@ -20,16 +20,15 @@ def announce(tmp_path, monkeypatch, capsys):
     spec = importlib.util.spec_from_file_location("build_packages", ROOT / "packaging/build.py")
     script = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(script)
-    script.build = Mock(side_effect=InterruptedError)
+    script.build_memcache = Mock(side_effect=InterruptedError)
     monkeypatch.setattr("os.umask", Mock())
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setenv("SOURCE_DATE_EPOCH", "1700000000")
     monkeypatch.delenv("KVTIERD_MAINTAINER", raising=False)
 
-    def run(*arguments, python="3.11", has_micromamba=True):
+    def run(*arguments, has_micromamba=True):
         if has_micromamba:
             (tmp_path / "micromamba").touch(0o755)
-        monkeypatch.setattr(stage, "X_Y", python)
         monkeypatch.setattr(sys, "argv", ["build.py", "--out", str(tmp_path / "out"), *arguments])
         with pytest.raises(InterruptedError):
             script.main()
@@ -40,30 +39,20 @@ def announce(tmp_path, monkeypatch, capsys):
 
 def test_packages_with_their_own_python_suit_every_system(announce):
     said = announce()
-    assert said == InOrder("x86_64 and aarch64", "own Python 3.11", "Ubuntu 22.04", "openEuler 22.03")
+    assert said == InOrder("x86_64 and aarch64", "no Python", "Ubuntu 22.04", "openEuler 22.03")
     assert "Not for" not in said
     assert "micromamba" not in said
 
 
-def test_without_micromamba_the_unsuited_systems_and_the_way_out_are_named(announce):
-    assert announce(has_micromamba=False) == InOrder(
-        "For Debian 12, openEuler 24.03",
-        "Not for Ubuntu 22.04, which comes with Python 3.10",
-        "Not for openEuler 22.03",
-        "put micromamba on PATH",
-    )
-
-
-def test_the_systems_follow_the_python_that_builds(announce):
-    said = announce("--complete", python="3.12")
-    assert said == InOrder(
-        "For Ubuntu 24.04", "Not for Debian 12", "without PYTHON=", "wheels are for Python 3.12"
-    )
+def test_without_micromamba_nothing_is_built(announce, capsys):
+    with pytest.raises(SystemExit):
+        announce(has_micromamba=False)
+    assert capsys.readouterr().err == InOrder("micromamba", "on PATH")
 
 
 def test_the_systems_follow_the_options(announce):
-    said = announce("--host-python", "--arch", "aarch64", "--form", "rpm")
-    assert said == InOrder("for aarch64 with", "For openEuler 24.03", "--form deb", "leave out --host-python")
+    said = announce("--arch", "aarch64", "--form", "rpm")
+    assert said == InOrder("for aarch64 with", "For openEuler 22.03", "--form deb")
 
 
 def test_the_systems_follow_the_glibc_of_the_wheels(announce, monkeypatch):

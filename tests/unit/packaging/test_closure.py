@@ -37,17 +37,15 @@ def test_what_is_not_locked_is_not_built(lock):
         read_lock_entries(lock, {"beta"})
 
 
-@pytest.mark.memcache_wheel
 def test_the_bundle_has_what_runs_and_nothing_for_developers():
-    base = dependency_closure(["kvtierd"], extras=frozenset({"memcache"}))
-    assert {"kvtierd", "grpcio", "typer", "pydantic-core", "memcache-hybrid", "memfabric-hybrid"} <= base
+    base = dependency_closure(["kvtierd"])
+    assert {"kvtierd", "grpcio", "typer", "pydantic-core"} <= base
     assert not {"pytest", "mypy", "ruff", "numpy", "pip", "setuptools"} & base
-    assert "memcache-hybrid" not in dependency_closure(["kvtierd"])
 
 
 @pytest.mark.slow
 def test_plugins_bring_only_what_kvtierd_lacks():
-    base = dependency_closure(["kvtierd"], extras=frozenset({"memcache"}))
+    base = dependency_closure(["kvtierd"])
     assert dependency_closure(["kvtierd-vllm"]) - base == {"kvtierd-vllm"}
     assert dependency_closure(["kvtierd-sglang"]) - base == {"kvtierd-sglang"}
     assert "numpy" in dependency_closure(["kvtierd-refengine"]) - base - OWN_DISTRIBUTIONS

@@ -1,4 +1,4 @@
-"""packaging/install.py gives the real uv what a user has set up for the real pip."""
+"""The installer gives the real uv what a user has set up for the real pip."""
 
 import contextlib
 import functools
@@ -18,7 +18,7 @@ import pip
 import pytest
 import trustme
 
-SCRIPT = Path(__file__).parents[3] / "packaging/install.py"
+SCRIPT = Path(__file__).parents[3] / "kvtierd/base/installer.py"
 UV = Path(sys.executable).with_name("uv")
 WHEEL = "only_here-1.0-py3-none-any.whl"
 FILES = {
@@ -69,7 +69,8 @@ class User:
             **variables,
         }
         environment["PIP_CONFIG_FILE"] = str(self.home / "pip.conf")
-        command = [self.home / "env/bin/python", "-I", SCRIPT, "--require-hashes", "-r", "lock"]
+        python = self.home / "env/bin/python"
+        command = [python, "-I", SCRIPT, "install", python, "--require-hashes", "-r", "lock"]
         done = subprocess.run(command, cwd=self.home, env=environment)
         assert (self.site / "only_here.py").exists() == (done.returncode == 0)
         return done.returncode == 0

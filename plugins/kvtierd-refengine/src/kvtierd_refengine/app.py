@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import enum
 import json
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -31,6 +30,7 @@ from kvtierd_refengine.l3tier import L3Tier, TierBusyError, TierOptions
 from kvtierd_refengine.model import PRESETS, Model
 from kvtierd_refengine.options import EngineOptions
 from kvtierd_refengine.stats import EngineStats, FinishReason
+from kvtierd_refengine.str_enum import StrEnum
 from kvtierd_refengine.tokenizer import decode
 from kvtierd_refengine.weights import read_tensors
 
@@ -44,7 +44,7 @@ _METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-class Status(enum.StrEnum):
+class Status(StrEnum):
     """The state of the engine, as ``/health`` shows it."""
 
     STARTING = "starting"
@@ -114,10 +114,12 @@ class EngineServer:
     async def drain(self, timeout_seconds: float) -> bool:
         """Refuses new requests and waits for the running ones. False when some were still running."""
         self._status = Status.STOPPING
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout_seconds):
-                await self._idle.wait()
+        await self._wait_until_idle(timeout_seconds)
         return self._idle.is_set()
+
+    async def _wait_until_idle(self, timeout_seconds: float) -> None:
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(self._idle.wait(), timeout_seconds)
 
     async def close(self) -> None:
         """Aborts running requests and leaves the pool. Takes about 7 s at most."""
@@ -126,9 +128,7 @@ class EngineServer:
             self._reporter.cancel()
         if self._core is not None:
             await asyncio.to_thread(self._core.stop, _ABORT_SECONDS)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_ABORT_SECONDS / 2):
-                    await self._idle.wait()
+            await self._wait_until_idle(_ABORT_SECONDS / 2)
         if self._tier is not None and not await asyncio.to_thread(self._tier.close):
             _log.warning("the MemCache client did not close in time; leaving without it")
 
@@ -315,9 +315,8 @@ class EngineServer:
         core = self._require_serving_core()
         with self._track_active_request():
             try:
-                async with asyncio.timeout(_READ_SECONDS):
-                    body = await http.read()
-            except TimeoutError:
+                body = await asyncio.wait_for(http.read(), _READ_SECONDS)
+            except asyncio.TimeoutError:
                 raise ApiError(408, f"The body did not arrive within {_READ_SECONDS:.0f} s.") from None
             request = parse_request(kind, body)
             if request.model not in {None, self._options.served_model_name}:
@@ -416,8 +415,7 @@ async def _stream_response(
 
     async def send_event(data: str) -> None:
         # A client that stops reading counts as disconnected.
-        async with asyncio.timeout(_WRITE_SECONDS):
-            await response.write(f"data: {data}\n\n".encode())
+        await asyncio.wait_for(response.write(f"data: {data}\n\n".encode()), _WRITE_SECONDS)
 
     try:
         await response.prepare(http)
@@ -435,7 +433,7 @@ async def _stream_response(
                 await send_event(json.dumps(answer.usage_chunk(event.usage)))
         await send_event("[DONE]")
         await response.write_eof()
-    except (ConnectionError, TimeoutError) as error:
+    except (ConnectionError, asyncio.TimeoutError) as error:
         _log.info("a client went away during its stream: %s", type(error).__name__)
     return response
 

@@ -10,20 +10,20 @@ or broken file and against faults of the pool, not against wrong values. Those n
 
 from __future__ import annotations
 
-import enum
 import logging
 import threading
 import time
 from collections.abc import Callable, Sequence
 
 from kvtierd_refengine.l3store import BlockStore, Span
+from kvtierd_refengine.str_enum import StrEnum
 
 _log = logging.getLogger(__name__)
 _FIRST_RETRY_SECONDS = 2.0
 _MAX_RETRY_SECONDS = 30.0
 
 
-class AttachState(enum.StrEnum):
+class AttachState(StrEnum):
     """The state of the engine's MemCache client, as ``/health`` shows it."""
 
     ATTACHING = "attaching"

@@ -6,16 +6,17 @@ own thread, which is abandoned on timeout. Its buffers stay in use until it retu
 
 from __future__ import annotations
 
-import enum
 import threading
 import time
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar, cast
 
+from kvtierd_refengine.str_enum import StrEnum
+
 _Result = TypeVar("_Result")
 
 
-class CallFailure(enum.StrEnum):
+class CallFailure(StrEnum):
     """Why a call to the pool gave no usable answer."""
 
     SKIPPED = "skipped"  # the call was not made

@@ -7,7 +7,6 @@ no name for starts with ``refengine:``.
 from __future__ import annotations
 
 import dataclasses
-import enum
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -16,6 +15,7 @@ from typing import Final
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, ProcessCollector
 
 from kvtierd_refengine.l3tier import FailedLoad
+from kvtierd_refengine.str_enum import StrEnum
 
 # vLLM computes the hit rates of its log line over this many recent requests.
 _RECENT_REQUESTS: Final = 1000
@@ -25,7 +25,7 @@ _TTFT_BUCKETS: Final = (
 )  # fmt: skip
 
 
-class FinishReason(enum.StrEnum):
+class FinishReason(StrEnum):
     """Why a request ended. The values appear in answers and label a metric."""
 
     STOP = "stop"

@@ -1,6 +1,7 @@
 import gzip
 import json
 import os
+from compression import zstd
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,6 @@ from kvtierd.tools.dataset.convert import ConvertOptions, convert
 from kvtierd.tools.dataset.records import Skips
 from kvtierd.tools.dataset.requests import RequestReader
 from tests.support.mentions import Mentions
-from tests.support.zstd import zstd
 
 DATA = Path(__file__).parents[3] / "fixtures" / "dataset"
 

@@ -1,11 +1,11 @@
 import gzip
 import json
+from compression import zstd
 
 import pytest
 
 from kvtierd.errors import WorkloadError
 from kvtierd.tools.dataset.records import Skips, read_records, read_values
-from tests.support.zstd import zstd
 
 
 def records(path, skips=None, **more):
