@@ -35,7 +35,7 @@ def test_the_other_engines_are_still_asked(broken_profile):
         runtime="wheel", python="/python", packages={"vllm-ascend": "0.13.0", "vllm": "0.32.0"}
     )
     inventory = engine_context().inventory.model_copy(update={"memcache": (install,)})
-    asked = installed_engines(asker, load_plugins(), inventory, default_python="/python")
+    asked = installed_engines(asker, load_plugins(), inventory, fallback_python="/python")
     assert [installation.package for installation in asked] == ["vllm"]
 
 
