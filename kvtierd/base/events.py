@@ -145,6 +145,6 @@ def _read_event_file(path: Path) -> Iterator[Event | None]:
         for line in stream:
             try:
                 yield from_stored(Event, json.loads(line))
-            except (ValueError, TypeError, AttributeError, RecursionError):
+            except ValueError, TypeError, AttributeError, RecursionError:
                 if line.endswith("\n"):  # else kvtierd was killed while it wrote it
                     yield None

@@ -71,7 +71,7 @@ class FieldReader:
         yield
         try:
             return {name: memoryview(value) for name, value in self._decode(text).items()}
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError, RecursionError:
             members = yield from list_members(text)
         view = memoryview(text)
         return {each.name: view[each.value_start : each.end] for each in members if each.name in self._names}
@@ -101,7 +101,7 @@ def parse_small(value: Text | None) -> Any:
         return None
     try:
         return json.loads(bytes(value))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

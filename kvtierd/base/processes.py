@@ -71,7 +71,7 @@ def read_stat(pid: int) -> Stat | None:
     try:
         with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:  # noqa: PTH123
             return parse_stat(file.read())
-    except (OSError, ValueError):  # gone before or while it was read
+    except OSError, ValueError:  # gone before or while it was read
         return None
 
 

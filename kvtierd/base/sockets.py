@@ -69,7 +69,7 @@ def socket_inodes(pid: int) -> frozenset[int] | None:
                 target = os.readlink(f"/proc/{pid}/fd/{descriptor}")  # noqa: PTH115
                 if target.startswith("socket:["):
                     inodes.add(int(target.removeprefix("socket:[").removesuffix("]")))
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return frozenset()
     except OSError:
         return None

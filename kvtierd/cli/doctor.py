@@ -114,7 +114,7 @@ def _fetch_daemon_report(settings: Path | None) -> Daemon | None:
             return None
         with ControlClient(path, call_seconds=DAEMON_TIMEOUT_SECONDS) as client:
             return fetch_daemon_report(client)
-    except (KvtierError, OSError):
+    except KvtierError, OSError:
         return None
 
 

@@ -40,7 +40,7 @@ def show_without_daemon(
     """Calls ``show`` if the block finds no daemon. The block's error is raised all the same, with its exit code."""
     try:
         yield
-    except (DaemonUnreachableError, SettingsError):
+    except DaemonUnreachableError, SettingsError:
         node = find_stored_node(settings)
         runtime = node.directories["runtime"]
         named = explicit_socket(socket)

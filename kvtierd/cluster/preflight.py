@@ -90,7 +90,7 @@ def why_cannot_listen(address: str, port: int) -> str | None:
     why = None
     try:
         candidates = socket.getaddrinfo(address, port, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return "the name does not resolve"
     for family, kind, _, _, socket_address in candidates:
         try:

@@ -162,7 +162,7 @@ def flatten_options(options: Mapping[str, list[str]]) -> dict[str, str]:
         try:
             is_object = len(values) == 1 and values[0].lstrip().startswith("{")
             flat |= _flatten_json(name, json.loads(values[0]) if is_object else " ".join(values))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             flat[name] = values[0]
     return flat
 

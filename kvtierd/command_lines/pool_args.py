@@ -13,7 +13,7 @@ def with_pool_args(argv: tuple[str, ...], env: Mapping[str, str]) -> tuple[str, 
     """Returns the command with the options in ``KVTIERD_POOL_ARGS``; unchanged if that is missing or not valid."""
     try:
         words = json.loads(env.get(POOL_ARGS_VARIABLE, "[]"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return argv
     if not (words and isinstance(words, list) and all(isinstance(word, str) for word in words)):
         return argv

@@ -50,7 +50,7 @@ def path_exists(view: HostView, path: str) -> bool:
     try:
         parent, _, name = path.rstrip("/").rpartition("/")
         (view.path(parent or "/") / name).lstat()
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return False
     except OSError as error:
         raise CannotTellError(f"{path} cannot be looked at: {error.strerror or error}") from None

@@ -103,7 +103,7 @@ def make_path_lookup(view: HostView) -> PathLookup:
             unresolved = local_path_unresolved(view, path)
             target = strip_recording_root(view, str(view.path(path))) if unresolved.is_symlink() else None
             return PathInfo(exists=view.exists(path), symlink_target=target)
-        except (CannotTellError, OSError, ValueError, RuntimeError):
+        except CannotTellError, OSError, ValueError, RuntimeError:
             return PathInfo(exists=False)
 
     return inspect_path

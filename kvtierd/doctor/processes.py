@@ -166,7 +166,7 @@ def _read_process(view: HostView, pid: int) -> Process | None:
         argv = argv[:1]  # the engine command that doctor was asked to check is not a running engine
     try:
         stat = parse_stat(view.read(f"/proc/{pid}/stat").encode())
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         if view.live or not argv:
             return None
         # The host was recorded without stat files.

@@ -204,7 +204,7 @@ def _is_intact(home: Path) -> bool:
     """
     try:
         return _libraries_digest(home) == (home / _DIGEST_FILE).read_text(encoding="ascii")
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return False
 
 

@@ -278,7 +278,7 @@ def wants_gate(config: EndpointConfig, config_path: Path | None) -> bool:
         return bool(config.reuse_gate)
     try:
         versions = config_path.with_name("memcache-version").read_text().split()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return bool(versions) and all(each in GATED_VERSIONS or each.endswith(ADMITTED_MARK) for each in versions)
 
@@ -292,6 +292,6 @@ def read_ssd_write_seconds(config_path: Path | None) -> float:
         return math.inf
     try:
         lease_seconds = float(config_path.with_name("ssd-lease-seconds").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return math.inf
     return min(lease_seconds * _SSD_SHARE_OF_LEASE, _MAX_SSD_WRITE_SECONDS)

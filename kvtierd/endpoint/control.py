@@ -124,7 +124,7 @@ class CommandServer:
         try:
             async with asyncio.timeout(1.0):
                 _, writer = await asyncio.open_unix_connection(str(self._path))
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             return
         writer.close()
         raise EndpointError(
@@ -156,7 +156,7 @@ class CommandServer:
         except ValueError:  # a line beyond the limit
             error = RequestError(f"a request is longer than {MAX_REQUEST_BYTES} bytes")
             writer.write(json.dumps({"id": None, "ok": False, "error": error.as_dict()}).encode() + b"\n")
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             pass
         finally:
             writer.close()

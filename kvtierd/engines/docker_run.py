@@ -310,7 +310,7 @@ def _drop_missing_mounts(arguments: list[str], paths: list[str]) -> list[str]:
     for path in paths:
         try:
             Path(path).stat()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             for at, word in enumerate(remaining):
                 if word == "-v" and remaining[at + 1].startswith(f"{path}:"):
                     del remaining[at : at + 2]

@@ -132,6 +132,6 @@ async def _fetch_json_object(call: HttpCall, send: _Send) -> dict[str, Any]:
         if error.status not in _NO_SUCH_ROUTE:
             raise
         return {}
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return answer if isinstance(answer, dict) else {}

@@ -67,6 +67,6 @@ def find_certificate(identity: bytes) -> str:
 def is_certificate(text: str) -> bool:
     try:
         trust(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), text)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True

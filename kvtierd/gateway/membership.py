@@ -207,7 +207,7 @@ class GatewayMembership:
         key_file = next(files, None)
         try:
             return dataclasses.replace(entry, api_key=read_secret(key_file) if key_file else "")
-        except (OSError, ValueError):  # the engine's own probe reports it
+        except OSError, ValueError:  # the engine's own probe reports it
             return entry
 
     def _reported_entries(self) -> tuple[EngineEntry, ...]:

@@ -93,7 +93,7 @@ def written_bytes(view: HostView, path: str) -> int | None:
     try:
         # The seventh field of stat counts the sectors written.
         return int(view.read(f"{_locate_device(view, path)[1]}/stat").split()[6]) * SECTOR_BYTES
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return None
 
 
@@ -265,5 +265,5 @@ async def _read_signatures(view: HostView, path: str) -> list[str]:
             for s in signatures
         )
         return list(dict.fromkeys(texts))
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise OSError(f"wipefs printed {result.stdout[:80]!r}") from None

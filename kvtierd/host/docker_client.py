@@ -160,7 +160,7 @@ class DockerClient:
         output = self.call(kind, "inspect", name).stdout
         try:
             details: dict[str, Any] = json.loads(output)[0]
-        except (ValueError, LookupError):
+        except ValueError, LookupError:
             raise HostError(
                 f"{self.program} {kind} inspect does not answer as docker does",
                 hint="Name docker or podman in [node] container_client.",

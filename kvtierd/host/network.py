@@ -87,7 +87,7 @@ def process_name(pid: int) -> str | None:
     """Returns the name of a process; ``None`` when it has exited or access is denied."""
     try:
         return psutil.Process(pid).name()
-    except (psutil.Error, OSError):
+    except psutil.Error, OSError:
         return None
 
 

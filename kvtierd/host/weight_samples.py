@@ -111,7 +111,7 @@ def _read_weight_map(index: Path) -> dict[str, object]:
     """Returns the index's ``weight_map``; empty if the file is missing or malformed."""
     try:
         return dict(json.loads(_read_text_if_regular(index))["weight_map"])
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         return {}
 
 
@@ -138,7 +138,7 @@ def fingerprint(file: int, size_bytes: int) -> str:
         offsets = [tensor["data_offsets"] for name, tensor in tensors.items() if name != "__metadata__"]
         spans = sorted((data_at + begin, end - begin) for begin, end in offsets)
         samples = 3
-    except (ValueError, LookupError, TypeError, AttributeError):  # it is not a safetensors file
+    except ValueError, LookupError, TypeError, AttributeError:  # it is not a safetensors file
         spans = [(0, size_bytes)]
         samples = 1024
     digest = hashlib.sha256(b"%d " % size_bytes + header)

@@ -35,7 +35,7 @@ def path_info(path: str) -> PathInfo:
         file = Path(path)
         target = str(file.resolve()) if file.is_symlink() else None
         return PathInfo(exists=file.exists(), symlink_target=target)
-    except (OSError, ValueError, RuntimeError):  # RuntimeError: a loop of links
+    except OSError, ValueError, RuntimeError:  # RuntimeError: a loop of links
         return PathInfo(exists=False)
 
 

@@ -92,7 +92,7 @@ def replicated_changes(replicate: bytes) -> list[tuple[int, Entry]]:
             key_end = key_at + _LENGTH.unpack_from(replicate, key_end)[0]
             changes.append((operation, replicate[blob_at : blob_at + BLOB_BYTES] + replicate[key_at:key_end]))
             blob_at += BLOB_BYTES
-    except (OverflowError, struct.error):
+    except OverflowError, struct.error:
         raise FramingError("the frame ends within a field") from None
     count_field = replicate[FIELDS_AT:operations_at]
     if not count_field == replicate[keys_at - _COUNT_BYTES : keys_at] == replicate[key_end:blobs_at]:
@@ -309,7 +309,7 @@ class _FieldReader:
         """Reads the 64-bit length of a vector."""
         try:
             count: int = _COUNT.unpack_from(self._frame, self.at)[0]
-        except (OverflowError, struct.error):
+        except OverflowError, struct.error:
             raise FramingError("the frame ends within a field") from None
         self.at += _COUNT_BYTES
         return count

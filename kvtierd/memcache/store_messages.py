@@ -72,7 +72,7 @@ def decode(frame: bytes) -> StoreMessage:
         _, rank, request_id, kind = _START.unpack_from(frame, HEADER_BYTES)
         keys, offset = _read_list(frame, HEADER_BYTES + _START.size)
         values, offset = _read_list(frame, offset)
-    except (struct.error, OverflowError):
+    except struct.error, OverflowError:
         return unknown
     if offset != len(frame):
         return unknown
@@ -93,7 +93,7 @@ def added_ranks(message: StoreMessage) -> set[int]:
             _, offset = _read_list(value, offset + _RANK.size + description_bytes)
             if description_bytes:
                 ranks.add(rank)
-    except (struct.error, OverflowError):
+    except struct.error, OverflowError:
         return set()
     return ranks if offset == len(value) else set()
 

@@ -37,5 +37,5 @@ def has_pooling_module(modules_json: str) -> bool:
 def _parse_json_or_none(text: str) -> Any:
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None

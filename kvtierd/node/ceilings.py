@@ -84,5 +84,5 @@ def _read_ceilings_from_conf(node: Node) -> Ceilings | None:
         return Ceilings(
             world_size=int(values[WORLD_SIZE]), rank_bytes=parse_mmc_size(values[CEILING_OF[DRAM_SIZE]])
         )
-    except (OSError, KeyError, ValueError, ConfError):
+    except OSError, KeyError, ValueError, ConfError:
         return None

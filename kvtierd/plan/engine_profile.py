@@ -241,7 +241,7 @@ def digest_value(value: str) -> str:
 def _parse_json_or_none(text: str) -> Any:
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

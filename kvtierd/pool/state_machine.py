@@ -240,7 +240,7 @@ class PoolStateMachine:
             self._members = {int(rank): str(role) for rank, role in saved["members"].items()}
             if saved["recovering"]:
                 self._phase = "recovering"
-        except (KeyError, TypeError, ValueError, AttributeError):
+        except KeyError, TypeError, ValueError, AttributeError:
             self._instance = None
             self._members = {}
             self._purge_due = True

@@ -93,7 +93,7 @@ def mask_quoted_input(message: str, rejected: Any) -> str:
     def mask_quotation(match: re.Match[str]) -> str:
         try:
             quoted = ast.literal_eval(match[0])
-        except (ValueError, SyntaxError):
+        except ValueError, SyntaxError:
             return repr(MASK)
         # Single characters are the validator's own: small letters, digits, '.', '_' and '-'.
         is_from_input = any(quoted == text or (len(quoted) > 1 and quoted in text) for text in texts)

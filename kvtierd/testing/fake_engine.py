@@ -96,7 +96,7 @@ class FakeEngine(LoopbackServer):
         try:
             prompt = request.json()["prompt"]
             words = tuple(prompt.split())
-        except (ValueError, LookupError, TypeError, AttributeError):
+        except ValueError, LookupError, TypeError, AttributeError:
             return Answer(400, b'{"error": {"message": "prompt: a text is expected"}}')
         with self._lock:
             l1, l3 = self._look_up_and_cache(words)

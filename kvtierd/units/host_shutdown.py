@@ -25,7 +25,7 @@ async def is_shutting_down() -> bool:
     try:
         async with asyncio.timeout(TIMEOUT_SECONDS):
             return (await bus.properties(MANAGER_PATH)).get("SystemState") == "stopping"
-    except (TimeoutError, UnitError, SystemdRefusedError):
+    except TimeoutError, UnitError, SystemdRefusedError:
         return False
     finally:
         await bus.close()

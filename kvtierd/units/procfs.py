@@ -101,7 +101,7 @@ def queued_seconds(pid: int) -> float:
         with open(f"/proc/{pid}/schedstat", "rb", buffering=0) as file:  # noqa: PTH123
             # The second field is the time spent on a run queue, in nanoseconds.
             return int(file.read().split()[1]) / 1e9
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0.0
 
 
@@ -140,7 +140,7 @@ def send_signal(target: Stat, signum: int) -> bool:
         fd = os.pidfd_open(target.pid)
     except ProcessLookupError:
         return False
-    except (AttributeError, OSError):
+    except AttributeError, OSError:
         fd = -1
     try:
         # Checked after the pidfd was opened, which proves that the descriptor refers to this process.

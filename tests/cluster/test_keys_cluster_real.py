@@ -39,7 +39,7 @@ def identities(lab):
     try:
         lines = [psutil.Process(unit.pid).cmdline() for unit in units if unit and unit.state == "ready"]
         return [line[line.index("--weights-id") + 1] for line in lines] if len(lines) == 2 else []
-    except (psutil.Error, ValueError):
+    except psutil.Error, ValueError:
         return []
 
 

@@ -59,7 +59,7 @@ class Engine:
         try:
             with urllib.request.urlopen(self.probe.url, timeout=2) as answer:
                 return (self.probe.body_contains or "") in answer.read().decode()
-        except (urllib.error.URLError, OSError):
+        except urllib.error.URLError, OSError:
             return False
 
     def get(self, path: str) -> str:

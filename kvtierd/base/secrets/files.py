@@ -44,7 +44,7 @@ def existing_secret(path: str, before: str, after: str) -> str | None:
     """Returns the secret of a private file that holds exactly ``before``, a secret and ``after``; else ``None``."""
     try:
         text = read_private_file(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     secret = text[len(before) : len(text) - len(after)]
     return secret if text == before + secret + after and is_secret(secret) else None

@@ -124,7 +124,7 @@ class PeerTls:
             with self._open_channel(grpc, peer, [("grpc.use_local_subchannel_pool", 1)]) as channel:
                 health = health_pb2_grpc.HealthStub(channel)
                 health.Check(health_pb2.HealthCheckRequest(), timeout=timeout_seconds)
-        except (grpc.RpcError, ClusterError):
+        except grpc.RpcError, ClusterError:
             return False
         return True
 

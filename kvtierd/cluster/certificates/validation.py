@@ -174,7 +174,7 @@ def probe_tls_trust(cluster: ClusterSettings, peer: PeerSettings) -> str | None:
             return "" if secure.recv(1) else refused
     except ssl.SSLCertVerificationError:
         return "its certificate is of a CA that the bundle does not trust"
-    except (ssl.SSLError, ConnectionResetError):
+    except ssl.SSLError, ConnectionResetError:
         return refused
     except OSError:
         return None

@@ -132,7 +132,7 @@ class EtcdClient:
             raise await self._handle_failure(endpoint, error) from None
         raise await self._handle_failure(endpoint, OSError("ended without an answer"))
 
-    async def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse, None]:
+    async def watch(self, request: pb.WatchRequest) -> AsyncGenerator[pb.WatchResponse]:
         """Yields watch responses until the member or the connection ends. Raises ``EtcdError``."""
         endpoint = self.endpoint
         try:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from kvtierd.base import memcache_home
 import os
 import re
 from urllib.parse import urlsplit
 
+from kvtierd.base import memcache_home
 from kvtierd.base.processes import SLICE
 from kvtierd.base.wording import pluralize
 from kvtierd.checks import (

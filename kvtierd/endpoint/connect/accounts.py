@@ -44,7 +44,7 @@ def read_accounts(path: Path) -> PoolAccounts | None:
     try:
         values = json.loads(path.read_bytes())
         return PoolAccounts(**{field.name: values[field.name] for field in dataclasses.fields(PoolAccounts)})
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return None
 
 

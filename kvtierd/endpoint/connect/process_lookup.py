@@ -65,7 +65,7 @@ def find_socket(local: HostPort, remote: HostPort) -> SocketOwner | None:
         if _NLMSG_HEADER.unpack_from(answer)[1] != _SOCK_DIAG_BY_FAMILY:
             return None
         return SocketOwner(*struct.unpack_from("=II", answer, _OWNER_OFFSET))
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return None
 
 

@@ -35,7 +35,7 @@ def read_answer(body: bytes, text: str) -> Generated:
         logprobs = json.loads(body)["choices"][0]["logprobs"]
         pairs = list(zip(logprobs["tokens"], logprobs["top_logprobs"], strict=True))
         values = [value for _, candidates in pairs for value in candidates.values()]
-    except (ValueError, LookupError, TypeError, AttributeError):
+    except ValueError, LookupError, TypeError, AttributeError:
         return Generated(text)
     if not all(isinstance(value, int | float) and not math.isnan(value) for value in values):
         return Generated(text, is_broken=True)

@@ -58,6 +58,6 @@ async def _has_served_only_probes(
     try:
         body = await subject.send_request(talk.generation, timeout_seconds=SCRAPE_SECONDS)
         probe_tokens = subject.driver.tokens(body).prompt or 0
-    except (KvtierError, ValueError):
+    except KvtierError, ValueError:
         return False
     return query_tokens <= MAX_PROBE_TOKENS + requests * probe_tokens

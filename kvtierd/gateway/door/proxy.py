@@ -187,7 +187,7 @@ class ProxyConnection(asyncio.Protocol):
         self.idle_since_seconds = None
         try:
             self._parser.feed_data(data)
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+        except httptools.HttpParserError, httptools.HttpParserUpgrade:
             self._transport.abort()
 
     def on_message_begin(self) -> None:

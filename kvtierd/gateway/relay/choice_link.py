@@ -162,7 +162,7 @@ class ChoiceLink(asyncio.Protocol):
             try:
                 for message in _decode(received[_LENGTH_BYTES:end]):
                     self.take(message)
-            except (msgspec.DecodeError, LookupError):
+            except msgspec.DecodeError, LookupError:
                 self.abort()
                 return
             del received[:end]

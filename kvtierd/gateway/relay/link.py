@@ -170,7 +170,7 @@ class EngineLink(asyncio.Protocol):
             return
         try:
             self._parser.feed_data(data)
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+        except httptools.HttpParserError, httptools.HttpParserUpgrade:
             self.abort()
         if self._sink is not None and self._parts:
             self._sink(self._take_parts())

@@ -70,7 +70,7 @@ class LoadWatch:
     async def _ask(self, engine: Engine) -> None:
         try:
             loads, asked_seconds = await engine.ask_for_loads()
-        except (OSError, RefusalError):
+        except OSError, RefusalError:
             # Without its gauges, an engine counts as having room, so that no request waits for a guess.
             engine.set_tells_load(tells_load=False)
             return

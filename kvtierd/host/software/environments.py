@@ -323,5 +323,5 @@ def _parse_cache_entry(stored: Any) -> tuple[str, StartEnvironment | None]:
     """Returns the stamp and the environment of a cache entry; "" and ``None`` if it is missing or damaged."""
     try:
         return str(stored["stamp"]), StartEnvironment.from_stored(stored["answer"])
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return "", None

@@ -89,7 +89,7 @@ async def _find_missing_mount_source(
         for source in (entry.partition(":")[0] for entry in getattr(section, key)):
             try:
                 answer = await inspect_path(str(view.path(source)))
-            except (HostError, OSError):
+            except HostError, OSError:
                 return None  # a mount that hangs blocks its own unit's start, and refuses no plan
             # No other error counts: docker's daemon may see what this user may not.
             if answer.is_missing and not source.startswith(PRIVATE_DIRECTORIES):

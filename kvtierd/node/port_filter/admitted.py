@@ -216,7 +216,7 @@ def resolve_addresses(host: str) -> tuple[str, ...]:
     """Returns the IP addresses of a host's name or address; none if it cannot be resolved now."""
     try:
         answers = socket.getaddrinfo(host.strip("[]"), None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return ()
     return tuple(sorted({str(answer[4][0]) for answer in answers}))
 

@@ -42,7 +42,7 @@ class Position(NamedTuple):
         """Returns the position that ``to_json`` has encoded; ``None`` for invalid input."""
         try:
             inode, offset, length, checksum, inside = (int(value[name]) for name in _FIELDS)
-        except (TypeError, KeyError, ValueError, OverflowError):
+        except TypeError, KeyError, ValueError, OverflowError:
             return None
         if min(inode, offset, length, checksum) < 0 or length > _MARK_BYTES:
             return None

@@ -69,7 +69,7 @@ def parse_option_file(text: str) -> dict[str, Any]:
         line = text.count("\n", 0, error.position) + 1
         raise ValueError(f"line {line} has a control character; save the file as plain UTF-8") from None
     # PyYAML lets these through from its conversions, as for the date 2026-13-01.
-    except (ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError):
+    except ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError:
         raise ValueError("it has a date, number or tag that YAML cannot convert; put it in quotes") from None
     if not is_bounded:
         raise ValueError("it is nested too deeply, or its aliases make it too large")

@@ -44,7 +44,7 @@ def _find_input_paths(value: Any) -> Iterator[str]:
     elif isinstance(value, str) and value.startswith(("{", "[")):
         try:
             yield from _find_input_paths(json.loads(value))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return
     elif isinstance(value, str) and (match := _PATH_VALUE.fullmatch(value)):
         yield match["path"]

@@ -86,6 +86,6 @@ def _normalize_value(value: object) -> object:
     if text.lstrip().startswith("{"):
         try:
             return _without_placement(json.loads(text))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return text  # a template, for one
     return _IPV4_ADDRESS.sub("<address>", text)

@@ -155,7 +155,7 @@ def connections_to(pid: int, targets: Iterable[Address]) -> frozenset[Address] |
     for member in family:
         try:
             connections = member.net_connections(kind="tcp")
-        except (psutil.NoSuchProcess, psutil.ZombieProcess):
+        except psutil.NoSuchProcess, psutil.ZombieProcess:
             continue
         except psutil.AccessDenied:
             hidden = True

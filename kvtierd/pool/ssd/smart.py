@@ -59,7 +59,7 @@ async def read_health(view: HostView, path: str, seconds: float = SMARTCTL_SECON
     result = await run_outside(view, argv, timeout_seconds=seconds, properties=properties)
     try:  # The exit status is not 0 for a failing disk, whose figures matter most.
         return parse_health(json.loads(result.stdout))
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         return DiskHealth(problem=result.describe() or "smartctl's output is not understood")
 
 

@@ -367,7 +367,7 @@ def _as_text(value: Any, skips: Skips, where: str) -> str:
         return value
     try:
         return json.dumps(value, ensure_ascii=False)
-    except (RecursionError, TypeError):  # a cell of a CSV file may hold any literal of Python
+    except RecursionError, TypeError:  # a cell of a CSV file may hold any literal of Python
         skips.add("a tool or call that cannot be written as JSON was left out", where)
         return ""
 

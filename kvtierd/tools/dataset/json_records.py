@@ -128,7 +128,7 @@ class _JsonStreamParser:
                 if len(self._text) - self._offset > self._max_record_bytes or not self._read_more():
                     self._offset = error.pos
                     raise self.syntax_error(error.msg) from None
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 raise self.syntax_error("it is nested too deeply or a number is too long") from None
             else:
                 # A number near the end may go on in the next text: "1e+" is read as 1, with two characters left.

@@ -91,5 +91,5 @@ def _read_local_conf_text(command: FoundEngine) -> str | None:
     try:
         container = container_settings(command.container, []) if command.container else {}
         return read_engine_file(command, container.get("mounts", ()), command.env[LOCAL_CONF_VARIABLE])
-    except (ValueError, KvtierError):  # its mounts, or whose rights count, are not known
+    except ValueError, KvtierError:  # its mounts, or whose rights count, are not known
         return None

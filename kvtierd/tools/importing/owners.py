@@ -130,7 +130,7 @@ def read_as_account(account: Account | None, path: str | Path) -> str | None:
             return None
         with open(absolute, "rb", opener=opener) as stream:
             return _decode_text(absolute, stream.read(MAX_TEXT_BYTES))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -278,7 +278,7 @@ def _stop_on_signal(stop: asyncio.Event) -> Iterator[None]:
     try:
         for number in numbers:
             loop.add_signal_handler(number, on_signal)
-    except (ValueError, RuntimeError):  # signal handlers need the main thread
+    except ValueError, RuntimeError:  # signal handlers need the main thread
         yield
         return
     try:

@@ -156,7 +156,7 @@ def _find_absent_optional_mounts(plan: NodePlan) -> Iterator[str]:
     for path in {path for unit in plan.units for path in list_optional_mounts(unit)}:
         try:
             Path(path).stat()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             yield path
         except OSError:
             continue  # docker's daemon may see what this user may not

@@ -130,7 +130,7 @@ def _format_engine_differences(
     argv = redactor(list(with_pool_args(tuple(command.argv), command.env)))
     try:
         imported = driver.import_command(EngineCommand(argv=tuple(argv), keep_store=True))
-    except (ValueError, PluginError):
+    except ValueError, PluginError:
         imported = None
     if imported is None:
         yield f"{command.name}.sh is not compared, since its options cannot be read back.\n"

@@ -121,7 +121,7 @@ class _BoundedLoader(yaml.SafeLoader):
         """Scans like PyYAML, but raises ``ValueError`` with the line for an escape whose number is out of range."""
         try:
             super().fetch_more_tokens()
-        except (OverflowError, ValueError):  # PyYAML passes the number of "\UFFFFFFFF" to chr()
+        except OverflowError, ValueError:  # PyYAML passes the number of "\UFFFFFFFF" to chr()
             raise ValueError(f"line {self.line + 1} is not YAML: a number in it is out of range") from None
 
     def compose_node(self, parent: Any, index: Any) -> Any:

@@ -98,7 +98,7 @@ def _unwrap_json_record(line: str) -> tuple[str, str]:
         message = record.get("log") or record.get("MESSAGE") or record.get("message")
         if isinstance(message, list):
             message = bytes(message).decode("utf-8", "backslashreplace")
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         return "", line
     if not isinstance(message, str):
         return "", line

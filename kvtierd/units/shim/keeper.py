@@ -107,7 +107,7 @@ class Shim:
         for path in self.record.get("secret_files", ()):
             try:
                 secrets.append(read_secret(path))
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 self.add_note(f"the secret in {path} cannot be read: its output may show it")
         return secrets
 

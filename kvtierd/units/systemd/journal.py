@@ -85,7 +85,7 @@ def parse_entry(line: bytes) -> JournalEntry | None:
         text = message if isinstance(message, str) else bytes(message).decode(errors="replace")
         cursor = entry.get("__CURSOR", "")
         instance = entry.get("_SYSTEMD_INVOCATION_ID", "")
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return None
     if not isinstance(cursor, str) or not isinstance(instance, str):
         return None

@@ -45,7 +45,7 @@ class Server:
                 f"http://127.0.0.1:{self.port}/health", timeout=PATIENCE_SECONDS
             ) as answer:
                 return answer.status == 200
-        except (urllib.error.URLError, OSError):
+        except urllib.error.URLError, OSError:
             assert self.process.poll() is None, self.output()
             return False
 

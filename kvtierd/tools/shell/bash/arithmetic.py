@@ -64,7 +64,7 @@ def evaluate_arithmetic(expression: str, state: ShellState) -> str | None:
         return first_mark(numbers) or None
     try:
         return str(_evaluate_node(ast.parse(numbers, mode="eval").body))
-    except (SyntaxError, ValueError, KeyError, ZeroDivisionError):
+    except SyntaxError, ValueError, KeyError, ZeroDivisionError:
         return None
 
 

@@ -54,7 +54,7 @@ def read_table(args_by_name: Mapping[str, Any], name: str) -> dict[str, Any]:
     if isinstance(table, str):
         try:
             table = json.loads(table)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             table = None
     dotted = {
         key.partition(".")[2]: value for key, value in args_by_name.items() if key.startswith(f"{name}.")

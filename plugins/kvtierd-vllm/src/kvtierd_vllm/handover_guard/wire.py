@@ -43,8 +43,8 @@ def _start_loop() -> asyncio.AbstractEventLoop:
 
 async def _in_time(exchange: Awaitable[Result]) -> Result:
     try:
-        return await asyncio.wait_for(exchange, ANSWER_SECONDS)  # noqa: TID251 - Python 3.10 has no asyncio.timeout
-    except asyncio.TimeoutError:  # noqa: UP041 - another class in Python 3.10
+        return await asyncio.wait_for(exchange, ANSWER_SECONDS)
+    except asyncio.TimeoutError:
         raise TimeoutError(f"no answer within {ANSWER_SECONDS:.0f} s") from None
 
 
