@@ -19,7 +19,6 @@ import tomllib
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 from kvtierd_vllm import tiny_model
 
@@ -34,8 +33,6 @@ from kvtierd.cli.workload.demo import CPU_SETTINGS, HUB_MODEL
 from tests.engines.model_kinds import model_of_kind
 from tests.support.environments import hub_model
 from tests.support.nodes import SettingsData, merge
-
-T = TypeVar("T")
 
 BLOCK_TOKENS = 128
 POOL_TOKENS = 16 * BLOCK_TOKENS
@@ -132,7 +129,7 @@ def _tokens(count: int) -> list[int]:
     return random.choices(range(3, 259), k=count)
 
 
-def _together(work: Callable[[T], float], items: Sequence[T]) -> list[float]:
+def _together[T](work: Callable[[T], float], items: Sequence[T]) -> list[float]:
     threads = ThreadPoolExecutor(len(items))
     try:
         return list(threads.map(work, items))
@@ -140,12 +137,12 @@ def _together(work: Callable[[T], float], items: Sequence[T]) -> list[float]:
         threads.shutdown(wait=False)  # after Ctrl-C the requests end with their engines
 
 
-def _by_turns(pair: Pair, measure: Callable[[Server], T]) -> tuple[T, T]:
+def _by_turns[T](pair: Pair, measure: Callable[[Server], T]) -> tuple[T, T]:
     seconds = {side: measure(side.server) for side in random.sample(pair, 2)}
     return seconds[pair.kvtierd], seconds[pair.baseline]
 
 
-def _repeat(one_pair: Callable[[], T], seconds: float) -> list[T]:
+def _repeat[T](one_pair: Callable[[], T], seconds: float) -> list[T]:
     """For so long, and at least twice. The first pair warms the engines up and does not count."""
     deadline, pairs = time.monotonic() + seconds, list[T]()
     one_pair()

@@ -11,7 +11,7 @@ import dataclasses
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, Literal, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, Literal, NamedTuple, Protocol
 
 from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.command_lines.engine import EngineLine
@@ -22,7 +22,6 @@ from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan
 from kvtierd.settings import Settings
 
-T = TypeVar("T")
 Severity = Literal["ok", "note", "unknown", "warn", "fail"]
 SEVERITIES: Final[tuple[Severity, ...]] = ("ok", "note", "unknown", "warn", "fail")
 """From good to bad. Only ``fail`` makes the exit status 1."""
@@ -220,7 +219,7 @@ class CheckContext:
         failures = [fail(refusal.message, refusal.hint) for refusal in plan.refusals if refusal.code in codes]
         return failures + [warn(remark.message) for remark in plan.notes if remark.code in codes]
 
-    async def look(self, what: str, function: Callable[[], T]) -> T:
+    async def look[T](self, what: str, function: Callable[[], T]) -> T:
         """Runs a blocking function in a thread with a deadline: a file may be a pipe or on a dead mount.
 
         Raises:
@@ -234,7 +233,7 @@ class CheckContext:
                 raise
             raise CannotTellError(f"{what}: no answer within {COMMAND_SECONDS:.0f} s") from None
 
-    async def once(self, key: object, ask: Callable[[], Awaitable[T]]) -> T:
+    async def once[T](self, key: object, ask: Callable[[], Awaitable[T]]) -> T:
         """Runs ``ask`` once per key and shares the result. One check's timeout does not cancel it for others."""
         if key not in self._cache:
             self._cache[key] = asyncio.ensure_future(ask())

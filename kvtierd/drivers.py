@@ -7,7 +7,7 @@ import json
 import re
 from collections.abc import Callable, Mapping, Sequence
 from importlib import resources
-from typing import Any, TypeVar
+from typing import Any
 
 from packaging.version import InvalidVersion, Version
 
@@ -35,7 +35,6 @@ from kvtierd.plan.model import HttpCall, Tier
 
 CALL_SECONDS = 5.0  # drivers' methods are pure; this is for one that hangs, also on a very busy host
 GATEWAY_CALL_SECONDS = 1.0  # short, because the daemon's event loop waits for some of the calls
-T = TypeVar("T")
 
 
 @functools.cache
@@ -168,7 +167,7 @@ class BoundedGateway:
         self.name = driver.name
         self.api_version = driver.api_version
 
-    def _call_with_deadline(self, method: str, function: Callable[[], T]) -> T:
+    def _call_with_deadline[T](self, method: str, function: Callable[[], T]) -> T:
         return self._calls.call(
             f"the gateway driver {self.name}'s {method}()", function, seconds=GATEWAY_CALL_SECONDS
         )

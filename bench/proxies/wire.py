@@ -7,13 +7,11 @@ import json
 import random
 import time
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar, cast
+from typing import Final, cast
 
 import httptools
 
 from kvtierd.plan.network.addresses import LOOPBACK
-
-T = TypeVar("T")
 
 MODEL: Final = "m"
 CHAT: Final = b"/v1/chat/completions"
@@ -189,6 +187,6 @@ def encode_chat(messages: list[dict[str, str]], **fields: object) -> bytes:
     return json.dumps({**fields, "model": MODEL, "stream": True, "messages": messages}).encode()
 
 
-async def in_time(result: Awaitable[T], limit_seconds: float = PATIENCE_SECONDS) -> T:
+async def in_time[T](result: Awaitable[T], limit_seconds: float = PATIENCE_SECONDS) -> T:
     async with asyncio.timeout(limit_seconds):
         return await result

@@ -11,7 +11,7 @@ import contextlib
 import queue
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from kvtierd.base.system_calls import system_call
 from kvtierd.errors import KvtierError, PluginError
@@ -19,11 +19,10 @@ from kvtierd.errors import KvtierError, PluginError
 if TYPE_CHECKING:
     import asyncio
 
-T = TypeVar("T")
 IDLE_SECONDS = 15.0  # a thread waits this long for another call: starting one costs more than most calls
 
 
-class _CallResult(NamedTuple, Generic[T]):
+class _CallResult[T](NamedTuple):
     """A call's return value or exception."""
 
     value: T | None
@@ -69,7 +68,7 @@ class DeadlineCalls:
         self._hung: dict[str, threading.Thread] = {}  # timed-out calls that are still running
         self._idle: list[_Worker] = []
 
-    def call(self, key: str, function: Callable[[], T], *, seconds: float) -> T:
+    def call[T](self, key: str, function: Callable[[], T], *, seconds: float) -> T:
         """Runs the function and blocks until it returns or times out.
 
         Args:
@@ -93,7 +92,7 @@ class DeadlineCalls:
         self._idle.append(thread)
         return _unwrap(outcome)
 
-    async def ask(self, key: str, function: Callable[[], T], *, seconds: float) -> T:
+    async def ask[T](self, key: str, function: Callable[[], T], *, seconds: float) -> T:
         """Runs the function in a thread and awaits the result; like ``call``, without blocking the event loop."""
         import asyncio  # lazy: commands that only load plugins start faster without it
 
@@ -116,7 +115,7 @@ class DeadlineCalls:
         self._idle.append(thread)
         return _unwrap(answer.result())
 
-    def _start_call(
+    def _start_call[T](
         self, key: str, function: Callable[[], T], deliver: Callable[[_CallResult[T]], None]
     ) -> _Worker:
         """Runs the function in an idle or new worker, which passes the outcome to ``deliver``. Returns the worker.
@@ -158,7 +157,7 @@ def describe_exception(error: BaseException) -> str:
     return error.message if isinstance(error, KvtierError) else f"{type(error).__name__}: {error}"
 
 
-def _unwrap(outcome: _CallResult[T]) -> T:
+def _unwrap[T](outcome: _CallResult[T]) -> T:
     """Returns the call's value or raises its exception. ``SystemExit`` and the like become ``RuntimeError``."""
     if outcome.error is None:
         return cast("T", outcome.value)

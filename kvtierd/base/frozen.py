@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable
-from typing import TypeVar
 
 from pydantic import BaseModel, ConfigDict
 
@@ -19,11 +18,7 @@ class FrozenModel(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
 
 
-M = TypeVar("M", bound=FrozenModel)
-T = TypeVar("T")
-
-
-def computed_once(function: Callable[[M], T]) -> Callable[[M], T]:
+def computed_once[M: FrozenModel, T](function: Callable[[M], T]) -> Callable[[M], T]:
     """Makes a model remember the function's result, which callers must not change. A copy computes its own."""
 
     @functools.wraps(function)

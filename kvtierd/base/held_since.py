@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
-from typing import TypeVar
-
-_Key = TypeVar("_Key", bound=Hashable)
 
 
-class HeldSince(dict[_Key, float]):
+class HeldSince(dict[Key, float]):
     """For each key whose condition holds, the time since which it has held without a break."""
 
-    def observe(self, holding: Iterable[_Key], now_seconds: float) -> None:
+    def observe[Key: Hashable](self, holding: Iterable[Key], now_seconds: float) -> None:
         """Takes the keys whose condition holds now. New ones begin now, and all others are forgotten."""
         since_seconds = {key: self.get(key, now_seconds) for key in holding}
         self.clear()
         self.update(since_seconds)
 
-    def lasting(self, seconds: float, now_seconds: float) -> list[_Key]:
+    def lasting[Key: Hashable](self, seconds: float, now_seconds: float) -> list[Key]:
         """Returns the keys whose condition has held for at least ``seconds``."""
         return [key for key, since_seconds in self.items() if now_seconds - since_seconds >= seconds]

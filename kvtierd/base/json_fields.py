@@ -10,14 +10,13 @@ import itertools
 import json
 import re
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypedDict, TypeVar
+from typing import Any, Final, NamedTuple, TypedDict
 
 import msgspec
 
 Text = bytes | memoryview
 """A piece of JSON in UTF-8."""
 
-T = TypeVar("T")
 Passes = Generator[None, None, T]
 """Work that yields before each pass over a text, so that its caller can let others run. ``finish`` does it at once."""
 
@@ -34,7 +33,7 @@ _EXTENSIONS: Final = (
 )
 
 
-def finish(passes: Passes[T]) -> T:
+def finish[T](passes: Passes[T]) -> T:
     try:
         while True:
             next(passes)

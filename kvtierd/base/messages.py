@@ -10,13 +10,11 @@ import functools
 import types
 import typing
 from collections.abc import Callable, Mapping
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-M = TypeVar("M", bound=Message)
-R = TypeVar("R")
 _Convert = Callable[[Any], Any]
 
 
@@ -24,7 +22,7 @@ def is_map(field: FieldDescriptor) -> bool:
     return field.message_type is not None and field.message_type.GetOptions().map_entry
 
 
-def to_message(kind: type[M], *records: object, **given: Any) -> M:
+def to_message[M: Message](kind: type[M], *records: object, **given: Any) -> M:
     """Returns a message with the ``given`` fields, and each other one from the first record that has it.
 
     ``None`` leaves a field unset. Text that protobuf refuses, such as the undecodable bytes of a file name, is escaped.
@@ -89,7 +87,7 @@ def unchanged(value: Any) -> Any:
     return value
 
 
-def from_message(kind: type[R], message: Message, **given: Any) -> R:
+def from_message[R](kind: type[R], message: Message, **given: Any) -> R:
     """Returns a record with the ``given`` fields, and each other one from the message.
 
     An unset field becomes ``None`` if its type allows that and protobuf can tell.

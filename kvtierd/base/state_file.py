@@ -26,9 +26,8 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
     from pathlib import Path
-    from typing import Any, TypeVar
+    from typing import Any
 
-    T = TypeVar("T")
     Content = dict[str, Any]
     Migration = Callable[[Content], Content]
 
@@ -123,7 +122,7 @@ class StateFile:
         self._on_problem = on_problem
         self._is_damaged = False
 
-    def read(self, parse: Callable[[Content], T]) -> T | None:
+    def read[T](self, parse: Callable[[Content], T]) -> T | None:
         """Returns the content as converted by ``parse``; ``None`` if there is no file.
 
         Raises:
@@ -151,7 +150,7 @@ class StateFile:
             why = _summarise_error(error) if data else "it is empty"
             raise StateError(f"{self.path} cannot be used", why=why, code="state.damaged") from error
 
-    def load(self, parse: Callable[[Content], T], default: T, *, if_damaged: T | None = None) -> T:
+    def load[T](self, parse: Callable[[Content], T], default: T, *, if_damaged: T | None = None) -> T:
         """Returns the parsed content, and reports errors through ``on_problem`` and ``problem`` instead of raising.
 
         ``default`` is given when there is no file, and also for one that cannot be used unless there is ``if_damaged``.
@@ -202,7 +201,7 @@ def as_stored(content: Content) -> Content:
     return content
 
 
-def from_stored(kind: type[T], values: Mapping[str, Any]) -> T:
+def from_stored[T](kind: type[T], values: Mapping[str, Any]) -> T:
     """Builds a dataclass from stored values, without the fields that this release does not know."""
     field_names = kind.__dataclass_fields__  # type: ignore[attr-defined]
     return kind(**{name: value for name, value in values.items() if name in field_names})

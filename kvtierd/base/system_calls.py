@@ -12,9 +12,8 @@ import functools
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
-    from typing import Any, TypeVar
+    from typing import Any
 
-    F = TypeVar("F", bound=Callable[..., Any])
 
 _system: contextvars.ContextVar[object | None] = contextvars.ContextVar("system", default=None)
 
@@ -29,7 +28,7 @@ def context_with_system(system: object) -> contextvars.Context:
     return context
 
 
-def system_call(function: F) -> F:
+def system_call[F: Callable[..., Any]](function: F) -> F:
     """Wraps a function so that a simulated system in the context, if any, takes the call by the function's name.
 
     The function belongs to a module, and may be a coroutine function or a generator.

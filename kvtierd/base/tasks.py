@@ -123,7 +123,7 @@ def suppress_and_log(what: str, *kinds: type[Exception]) -> Iterator[None]:
         )
 
 
-def spawn(name: str, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+def spawn[T](name: str, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
     """Starts a task whose failure is logged and counted at once. The caller keeps it from being garbage collected."""
     task = asyncio.create_task(work, name=name)
     task.add_done_callback(_record_outcome)
@@ -196,7 +196,7 @@ async def wait_for_event(event: asyncio.Event, seconds: float | None) -> bool:
     return True
 
 
-async def write_in_thread(write: Callable[_P, object], *args: _P.args, **kwargs: _P.kwargs) -> None:
+async def write_in_thread[**P](write: Callable[_P, object], *args: _P.args, **kwargs: _P.kwargs) -> None:
     """Runs ``write`` in a thread. A cancelled caller goes on only when the thread has ended.
 
     A thread cannot be cancelled. Left to itself, it could replace a file that somebody has written since.
@@ -281,7 +281,7 @@ class BackgroundTasks:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
-async def run_shielded(name: str, work: Awaitable[_T]) -> _T:
+async def run_shielded[T](name: str, work: Awaitable[_T]) -> _T:
     """Awaits work that goes on if the caller is cancelled, so that a change is not left partially applied.
 
     A caller that waits gets the result or the error. After its cancellation nobody would see an error, so it is logged

@@ -6,7 +6,7 @@ import contextlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Protocol, TypeVar
+from typing import TYPE_CHECKING, Annotated, Protocol
 
 import typer
 
@@ -16,7 +16,6 @@ from kvtierd.control.v1 import control_pb2 as pb
 if TYPE_CHECKING:
     from kvtierd.cli.revisions.nodes import ClusterNodes
 
-_Reply = TypeVar("_Reply", pb.ClusterStatusReply, pb.ClusterEnginesReply)
 
 OptionalCaOption = Annotated[
     Path | None,
@@ -48,12 +47,14 @@ class _RemoteReporter:
     def cluster_engines(self) -> pb.ClusterEnginesReply:
         return self._ask("ClusterEngines", pb.ClusterEnginesReply)
 
-    def _ask(self, rpc: str, reply_type: type[_Reply]) -> _Reply:
+    def _ask[Reply: (pb.ClusterStatusReply, pb.ClusterEnginesReply)](
+        self, rpc: str, reply_type: type[Reply]
+    ) -> Reply:
         from kvtierd.control.client import SLOW_CALL_SECONDS
         from kvtierd.control.wire import parse_message
 
         answer = self._nodes.ask_about_cluster(rpc, SLOW_CALL_SECONDS[rpc])
-        reply: _Reply = parse_message(reply_type.DESCRIPTOR, answer)
+        reply: Reply = parse_message(reply_type.DESCRIPTOR, answer)
         return reply
 
 

@@ -10,7 +10,7 @@ import contextlib
 import functools
 import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
-from typing import Any, NoReturn, ParamSpec, TypeVar
+from typing import Any, NoReturn
 
 import grpc
 import structlog
@@ -30,12 +30,9 @@ FIELD_LIMITS = {"wait_seconds": 3600.0, "max_wait_seconds": 3600.0, "lines": 10_
 
 Context = grpc.aio.ServicerContext[Any, Any]
 Handler = Callable[..., Any]
-F = TypeVar("F", bound=Handler)
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
-def verb(rpc: str) -> Callable[[F], F]:
+def verb[F: Handler](rpc: str) -> Callable[[F], F]:
     """Marks a method as the handler of an RPC. Fails at import unless it accepts the fields of the request."""
 
     def mark(method: F) -> F:
@@ -51,7 +48,7 @@ def verb(rpc: str) -> Callable[[F], F]:
     return mark
 
 
-def shielded(function: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+def shielded[**P, R](function: Callable[P, Coroutine[Any, Any, R]]) -> Callable[P, Coroutine[Any, Any, R]]:
     """Wraps a coroutine function so that it runs to completion even if the caller is cancelled.
 
     A client that disconnects then leaves no partial change.

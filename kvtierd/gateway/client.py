@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from kvtierd.base.foreign import describe_exception
 from kvtierd.base.http import HttpError, TlsFiles, http_request
@@ -12,7 +11,6 @@ from kvtierd.errors import KvtierError
 from kvtierd.plan.gateway import GatewayDriver, GatewayObservation, GatewayPlan, WorkerState
 from kvtierd.plan.model import LOCAL_TLS, HttpCall
 
-T = TypeVar("T")
 MAX_EXPLANATION_BYTES = 500
 
 
@@ -56,7 +54,7 @@ async def scrape_gateway(
     )
 
 
-async def call_gateway(
+async def call_gateway[T](
     base_url: str,
     call: HttpCall | None,
     read: Callable[[bytes], T],

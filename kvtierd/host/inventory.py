@@ -8,7 +8,7 @@ import re
 import shutil
 import socket
 from collections.abc import Callable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from kvtierd.host.memory import read_fabric_bytes, read_memory
 from kvtierd.host.network import read_nics, read_ports
@@ -40,8 +40,6 @@ _HUAWEI = "0x19e5"
 _ACCELERATOR_CLASS = "0x1200"  # without the programming interface
 # PCI device id -> the chip's name, which chip_family must know.
 _CHIPS = {"0xd802": "910B", "0xd803": "910_93", "0xd806": "950"}
-
-T = TypeVar("T")
 
 
 async def take_inventory(
@@ -262,7 +260,7 @@ def _find_run_packages(view: HostView, homes: Sequence[str]) -> tuple[MemcacheIn
     return tuple(install for install in installs if install is not None)
 
 
-async def _read_with_timeout(what: str, read: Callable[[], T], default: T, problems: list[str]) -> T:
+async def _read_with_timeout[T](what: str, read: Callable[[], T], default: T, problems: list[str]) -> T:
     """Returns ``read()`` from a thread; on a timeout or ``OSError``, adds a problem and returns ``default``.
 
     Reads from a dead mount or a broken driver may never return.

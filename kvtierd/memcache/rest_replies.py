@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 from pydantic import AliasPath, BaseModel, ConfigDict, Field, RootModel, ValidationError
 
@@ -160,9 +160,6 @@ class _ClusterReply(RestReply):
     stores: tuple[_Store, ...] = Field(alias="mf_cluster")
 
 
-_Reply = TypeVar("_Reply", bound=BaseModel)
-
-
 def parse_health(body: bytes) -> MetaHealth:
     """Parses the body of /health; MemCache 1.0's bare "OK" counts as ready. Raises ``MemcacheError`` if invalid."""
     if body == b"OK":  # 1.0 says no more
@@ -250,7 +247,7 @@ def parse_keys(body: bytes) -> tuple[str, ...]:
     return tuple(line for line in body.decode(errors="replace").splitlines() if line)
 
 
-def _parse_reply(kind: type[_Reply], body: bytes, path: str) -> _Reply:
+def _parse_reply[Reply: BaseModel](kind: type[Reply], body: bytes, path: str) -> Reply:
     """Parses a JSON body into the model ``kind``. Raises a ``MemcacheError`` that names ``path`` if it does not fit."""
     try:
         return kind.model_validate_json(body)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Literal, TypeVar
+from typing import Literal
 
 from kvtierd.mmc_conf.versions import MmcVersion
 
@@ -28,7 +28,6 @@ V1_5 = MmcVersion(1, 5, 0)
 LAST_1_1 = MmcVersion(1, 1, 6)
 
 INT32_MAX = 2**31 - 1
-_T = TypeVar("_T")
 
 
 class ValueType(enum.Enum):
@@ -111,7 +110,7 @@ class KeySpec:
         return first is not None and first <= version
 
 
-def _value_for_version(steps: tuple[tuple[MmcVersion, _T], ...], version: MmcVersion, default: _T) -> _T:
+def _value_for_version[T](steps: tuple[tuple[MmcVersion, T], ...], version: MmcVersion, default: T) -> T:
     """Returns the value of the last (release, value) pair that is not newer than ``version``, else ``default``."""
     latest = default
     for since, value in steps:

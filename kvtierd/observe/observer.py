@@ -12,7 +12,7 @@ import contextlib
 import dataclasses
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import structlog
 
@@ -51,7 +51,6 @@ WAIT_SECONDS: Final = 0.25
 """How long a snapshot waits for the polls that its step started."""
 MAX_LOG_BLOCKS_PER_POLL: Final = 64
 POSITIONS_FILE: Final = "log-positions.json"
-_T = TypeVar("_T")
 
 
 class Poll(NamedTuple):
@@ -210,7 +209,7 @@ class Observer:
         await self.npus.close()
         self._log_reader.close()
 
-    def _read_source(self, name: str, source: Callable[[], _T], default: _T) -> _T:
+    def _read_source[T](self, name: str, source: Callable[[], T], default: T) -> T:
         """Returns the result of ``source``, or ``default`` if it raises, and sets or clears ``faults[name]``."""
         try:
             answer = source()

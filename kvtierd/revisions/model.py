@@ -8,7 +8,7 @@ from __future__ import annotations
 import enum
 import functools
 import hashlib
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
@@ -35,7 +35,6 @@ OWN_EDITS_HINT = (
 Line = Annotated[str, AfterValidator(lambda text: sanitize(text[:MAX_LINE_CHARS]))]
 Names = Annotated[tuple[Line, ...], Field(max_length=MAX_NAMES)]
 Number = Annotated[int, Field(ge=0, le=MAX_NUMBER)]
-_M = TypeVar("_M", bound="JsonMessage")
 
 
 class JsonMessage(BaseModel):
@@ -47,7 +46,7 @@ class JsonMessage(BaseModel):
         return self.model_dump_json(exclude_defaults=True).encode()
 
     @classmethod
-    def decode(cls: type[_M], data: bytes) -> _M:
+    def decode[M: JsonMessage](cls: type[M], data: bytes) -> M:
         """Returns the message in these bytes. Raises ``ClusterError``."""
         try:
             return cls.model_validate_json(data)

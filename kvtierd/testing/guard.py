@@ -10,10 +10,8 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 from unittest import mock
-
-ResultT = TypeVar("ResultT")
 
 _IO_EVENTS = (
     "open",
@@ -106,7 +104,7 @@ def _is_inside_import() -> bool:
     return False
 
 
-def timed(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
+def timed[ResultT](call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
     """Runs the call under a time limit, and returns its result or raises its exception.
 
     Args:
@@ -121,7 +119,7 @@ def timed(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
     return _call_in_thread(call, cpu_seconds)
 
 
-def _call_with_alarm(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
+def _call_with_alarm[ResultT](call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
     """Runs the call under a SIGALRM deadline, and returns its result. Raises ``TookTooLongError``.
 
     The deadline is ten times ``cpu_seconds``; the processor time is checked only after the call. A signal also ends a
@@ -153,7 +151,7 @@ def _call_with_alarm(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT
         _raise_if_over_cpu_limit(time.thread_time() - started_cpu, cpu_seconds)
 
 
-def _call_in_thread(call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
+def _call_in_thread[ResultT](call: Callable[[], ResultT], cpu_seconds: float) -> ResultT:
     """Runs the call in a new thread, and returns its result. Raises ``TookTooLongError``, and abandons a hung thread."""
     answers: list[ResultT] = []
     errors: list[BaseException] = []

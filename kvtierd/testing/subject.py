@@ -6,13 +6,12 @@ import dataclasses
 import functools
 import re
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineLaunch, PrefillEngine
 from kvtierd.testing.contexts import engine_context, small_inventory
 from kvtierd.testing.guard import TookTooLongError, timed
 
-ResultT = TypeVar("ResultT")
 CALL_SECONDS = 1.0  # what the daemon allows a driver
 
 
@@ -51,7 +50,7 @@ def expect(holds: object, message: str) -> None:
         raise NonconformityError(message)
 
 
-def ask(what: str, call: Callable[[], ResultT], *, seconds: float = CALL_SECONDS) -> ResultT:
+def ask[ResultT](what: str, call: Callable[[], ResultT], *, seconds: float = CALL_SECONDS) -> ResultT:
     """Returns the result of a call to the driver. Raises ``NonconformityError`` on an exception or a timeout.
 
     ``seconds`` is processor time; the wall-clock limit is ten times that.
@@ -64,7 +63,7 @@ def ask(what: str, call: Callable[[], ResultT], *, seconds: float = CALL_SECONDS
         raise NonconformityError(f"{what} raised {type(error).__name__}: {error}") from error
 
 
-def ask_or_refusal(
+def ask_or_refusal[ResultT](
     what: str, call: Callable[[], ResultT], *, seconds: float = CALL_SECONDS
 ) -> ResultT | None:
     """Returns the result of a call to the driver, or ``None`` for a ``ValueError``, such as pydantic's.

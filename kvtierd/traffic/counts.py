@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import collections
 from collections.abc import Collection, Iterable, Mapping
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation
@@ -20,7 +20,6 @@ NO_MODEL: Final = ""  # the row of the requests that name no served model
 WINDOW_SECONDS: Final = 60.0
 _CLIENT_LEFT: Final = "499"
 
-_Key = TypeVar("_Key")
 Responses = collections.Counter[str]
 """How many requests were ``SERVED``, and how many ended in each of ``FAILURES``."""
 
@@ -45,9 +44,9 @@ def classify(by_status: Mapping[str, int]) -> Responses:
     return responses
 
 
-def counter_increase(
-    old: Mapping[_Key, int] | None, new: Mapping[_Key, int] | None
-) -> collections.Counter[_Key]:
+def counter_increase[Key](
+    old: Mapping[Key, int] | None, new: Mapping[Key, int] | None
+) -> collections.Counter[Key]:
     """Returns the positive growth of each counter, or the new values if the total has fallen below half.
 
     Such a large fall is a restart of the source; a small fall is a torn read.
@@ -128,22 +127,22 @@ def _share_server_errors(
             unnamed[SERVER_ERROR] -= share
 
 
-class RecentCounts(Generic[_Key]):
+class RecentCounts[Key]:
     """The increases of some counters in the last ``WINDOW_SECONDS``."""
 
     def __init__(self) -> None:
-        self._increases: collections.deque[tuple[float, Mapping[_Key, int]]] = collections.deque()
+        self._increases: collections.deque[tuple[float, Mapping[Key, int]]] = collections.deque()
 
-    def add(self, at_seconds: float, counts: Mapping[_Key, int]) -> None:
+    def add(self, at_seconds: float, counts: Mapping[Key, int]) -> None:
         """Records an increase, and drops the increases that have left the window."""
         if any(counts.values()):
             self._increases.append((at_seconds, counts))
         while self._increases and self._increases[0][0] <= at_seconds - WINDOW_SECONDS:
             self._increases.popleft()
 
-    def sum_since(self, start_seconds: float) -> collections.Counter[_Key]:
+    def sum_since(self, start_seconds: float) -> collections.Counter[Key]:
         """Returns the sum of the kept increases that are strictly later than ``start_seconds``."""
-        total = collections.Counter[_Key]()
+        total = collections.Counter[Key]()
         for at_seconds, counts in reversed(self._increases):
             if at_seconds <= start_seconds:
                 break

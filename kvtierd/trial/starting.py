@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Sequence
-from typing import Final, TypeVar
+from typing import Final
 
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.wording import unit_name
@@ -26,8 +26,6 @@ _UNKNOWN_REMEDY: Final = (
     "run kvtierctl doctor; kvtierctl trial --json has the unit's output, for a bug report"
 )
 
-_Result = TypeVar("_Result")
-
 
 class TrialUnitError(UnitError):
     """A unit of a trial has failed. ``output`` has its last lines, since its log goes with the trial."""
@@ -36,7 +34,7 @@ class TrialUnitError(UnitError):
     output: tuple[str, ...] = ()
 
 
-async def finish_despite_cancellation(work: Awaitable[_Result]) -> _Result:
+async def finish_despite_cancellation[Result](work: Awaitable[Result]) -> Result:
     """Delays a cancellation until the work has ended, so that the clean-up sees all that the work has made."""
     task = asyncio.ensure_future(work)
     try:

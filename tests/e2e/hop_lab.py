@@ -13,7 +13,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Coroutine
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from kvtierd.emulator.build import EmulatedDriver
 from kvtierd.endpoint.control import EndpointControl
@@ -27,7 +27,6 @@ from tests.support.netns_lab import NetLab
 from tests.support.real_tier import RawClient, RealTier, Unit
 from tests.support.waiting import wait_until
 
-T = TypeVar("T")
 SIZE = 1024
 RETURN_SECONDS = 15.0  # far less than a client's own timeout of 60 s
 
@@ -145,7 +144,7 @@ class HopNode:
             return self.ask(MetaClient.health).ok
         return False
 
-    def ask(self, question: Callable[[MetaClient], Coroutine[Any, Any, T]]) -> T:
+    def ask[T](self, question: Callable[[MetaClient], Coroutine[Any, Any, T]]) -> T:
         """Asks this node's MetaService by HTTP, from this node."""
         lab = self.cluster.lab
         client = self.meta_tier.meta_client

@@ -250,7 +250,7 @@ def table() -> list[str]:
     rows = [["WHAT WAS DONE", *(connector.upper() for connector in CONNECTORS)]]
     rows += [[what, *(_cell(costs.get(connector)) for connector in CONNECTORS)] for what, costs in ROWS]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ["   ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    lines = ["   ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in rows]
     requests = sum(cost.requests for _, costs in ROWS for cost in costs.values())
     legend = "failed requests / wrong answers / engine restarts, longest stall, time until the next hit"
     return [*lines, f"Each cell: {legend}. {requests} requests in all."]

@@ -127,7 +127,7 @@ def test_a_dialogue_grows_in_the_pool_as_with_a_plain_model(client):
     blocks = client.hold_dialogue(client.ask_pool)
 
     assert client.wrong == []
-    assert all(map(client.hits_like_plain_model, blocks, DIALOGUE_BLOCKS)), blocks
+    assert all(map(client.hits_like_plain_model, blocks, DIALOGUE_BLOCKS, strict=False)), blocks
     assert client.engine.count_loads() - loads >= sum(blocks)
 
 

@@ -16,7 +16,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from kvtierd.emulator.build import VERSION_INFO
 from tests.host import engine_image
@@ -51,8 +51,6 @@ _UNUSED = (
 )  # fmt: skip
 _CAP_SYS_RESOURCE = 24
 _NUMBERS = itertools.count()
-
-T = TypeVar("T")
 
 
 def engine(name: str = "qwen3", device: int = 0, more: str = "") -> str:
@@ -195,7 +193,7 @@ class NpuHost:
         found = json.loads(self.call(client, "inspect", *ids).stdout) if ids else []
         return {container["Name"].lstrip("/"): container for container in found}
 
-    def until(self, condition: Callable[[], T], seconds: float = 120) -> T:
+    def until[T](self, condition: Callable[[], T], seconds: float = 120) -> T:
         """The first true value of the condition."""
         deadline = time.monotonic() + seconds
         while not (value := condition()):

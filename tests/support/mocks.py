@@ -5,13 +5,11 @@ import functools
 import inspect
 import sys
 import types
-from typing import Any, TypeVar, Union, cast, get_args, get_origin
+from typing import Any, Union, cast, get_args, get_origin
 from unittest import mock
 
-T = TypeVar("T")
 
-
-def mock_of(cls: type[T], /, **attributes: Any) -> T:
+def mock_of[T](cls: type[T], /, **attributes: Any) -> T:
     """A mock of an instance of ``cls`` that raises AttributeError for any name that the class lacks.
 
     Its attributes and the results of its methods are made on first use. They are as strict where the source

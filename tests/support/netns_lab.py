@@ -23,11 +23,10 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 import pytest
 
-T = TypeVar("T")
 _PREFIX = "kvlab"
 _CLONE_NEWNET = 0x40000000
 _NAMESPACES = Path("/run/netns")
@@ -125,7 +124,7 @@ class NetLab:
         """What to put in front of a command so that it runs on this host."""
         return ["nsenter", f"--net={_NAMESPACES / self.namespace(number)}", "--"]
 
-    def inside(self, number: int, function: Callable[[], T]) -> T:
+    def inside[T](self, number: int, function: Callable[[], T]) -> T:
         """Calls the function in a thread on this host: sockets that it makes belong there."""
         outcome: list[Any] = []
 

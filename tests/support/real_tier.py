@@ -31,7 +31,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import kvtierd.memcache
 from kvtierd.emulator import DEVICE_MEMORY_START
@@ -47,7 +47,6 @@ from tests.support.waiting import LONGEST_SECONDS, wait_until
 
 SCRIPTS = Path(kvtierd.memcache.__file__).parent
 RAW_CLIENT = Path(__file__).with_name("raw_client.py")
-T = TypeVar("T")
 
 
 def install_plugin(directory: Path, name: str, text: str) -> None:
@@ -387,7 +386,7 @@ class RealTier:
         """A client of the MetaService's HTTP interface."""
         return MetaClient(f"http://127.0.0.1:{self.metrics_port}")
 
-    def ask(self, question: Callable[[MetaClient], Coroutine[Any, Any, T]]) -> T:
+    def ask[T](self, question: Callable[[MetaClient], Coroutine[Any, Any, T]]) -> T:
         """``tier.ask(MetaClient.health)``. In a coroutine: ``await tier.meta_client.health()``."""
         return asyncio.run(question(self.meta_client))
 

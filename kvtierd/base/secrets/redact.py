@@ -11,14 +11,13 @@ import itertools
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from kvtierd.base.secrets.files import MASK
 from kvtierd.base.secrets.rules import SECRET_FORMS, is_no_secret, is_secret_name
 from kvtierd.base.secrets.text import OPTION, mask_named_values
 
 MIN_KNOWN_CHARS: Final = 6
-T = TypeVar("T")
 
 _OPTION: Final = re.compile(OPTION)
 _URL_PASSWORD: Final = re.compile(r"://[^/:]*:(.+)@")
@@ -38,7 +37,7 @@ class Redactor:
         words = sorted({form for word in known for form in _written_forms(word)}, key=len, reverse=True)
         self._known = re.compile("|".join(map(_pattern_of_known, words))) if words else None
 
-    def __call__(self, value: T) -> T:
+    def __call__[T](self, value: T) -> T:
         """Returns ``value`` with ``***`` for each secret. In JSON values, names and command lines are understood.
 
         The result is a copy, in which tuples have become lists. The keys of mappings are never masked.

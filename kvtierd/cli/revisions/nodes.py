@@ -6,7 +6,7 @@ import contextlib
 import statistics
 from collections.abc import Collection
 from pathlib import Path
-from typing import Self, TypeVar
+from typing import Self
 
 import grpc
 
@@ -36,7 +36,6 @@ CALL_SECONDS = 5.0
 PREVIEW_SECONDS = 330.0  # a little more than a node gives its planner
 CLUSTER_FILE = "kvtierd.toml"
 ONLY_ASKS = Offer(number=MAX_NUMBER)  # no node has a newer revision to send
-_M = TypeVar("_M", bound=JsonMessage)
 
 
 def find_cluster_file(settings: Path | None, ca: Path) -> Path:
@@ -179,14 +178,14 @@ class ClusterNodes:
                 return revision
         return None
 
-    def _call(
+    def _call[M: JsonMessage](
         self,
         names: Collection[str],
         method: str,
         body: JsonMessage,
-        reply: type[_M],
+        reply: type[M],
         seconds: float = CALL_SECONDS,
-    ) -> dict[str, _M]:
+    ) -> dict[str, M]:
         """Calls these nodes at once and returns their answers. Raises ``ClusterError`` if there is none."""
         request = pb.RevisionRequest(cluster=self.name, body=body.encode())
         stubs = {name: peers_pb2_grpc.PeersStub(self._channels[name]) for name in names}  # type: ignore[no-untyped-call]

@@ -13,7 +13,7 @@ import contextlib
 import dataclasses
 import random
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import structlog
 
@@ -49,7 +49,6 @@ RETRY_SECONDS = 2.0
 HAND_OVER_SECONDS = 2.0
 SLOW_DISK_SECONDS = 1.0
 
-T = TypeVar("T")
 
 _log = structlog.get_logger(__name__)
 
@@ -471,7 +470,7 @@ class LeaseCoordinator:
         except asyncio.QueueFull:
             raise _no_vote_error("its disk is too slow for what it is asked") from None
 
-    async def _run_in_disk_thread(self, work: Callable[[], T]) -> T:
+    async def _run_in_disk_thread[T](self, work: Callable[[], T]) -> T:
         """Runs ``work`` in the single disk thread and returns its result; reports a problem while the disk is slow."""
         working = asyncio.get_running_loop().run_in_executor(self._disk_executor, work)
         started = self._now()

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-from typing import TypeAlias
 
 
 class VoteRefusalReason(enum.StrEnum):
@@ -144,7 +143,7 @@ class EpochAnswer(Message):
     promise_seconds: float
 
 
-AnyMessage: TypeAlias = (
+type AnyMessage = (
     Probe | PreVoteGranted | LeaseRequest | Grant | LeaseRefusal | Release | EpochQuery | EpochAnswer
 )
 
@@ -211,4 +210,4 @@ class LeaseLost:
     why: str
 
 
-Effect: TypeAlias = Send | Persist | LeaseGained | LeaseRenewed | EpochRaised | LeaseLost
+type Effect = Send | Persist | LeaseGained | LeaseRenewed | EpochRaised | LeaseLost

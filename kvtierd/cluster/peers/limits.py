@@ -10,7 +10,7 @@ import functools
 import math
 import sys
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
@@ -22,8 +22,6 @@ from kvtierd.cluster.peers.marks import MAX_MARK_CHARS, MAX_MARK_MODELS, MAX_MAR
 from kvtierd.errors import ClusterError
 from kvtierd.plan.gateway import MAX_SERVED_NAME_CHARS
 from kvtierd.settings.engine import MAX_NETWORKS
-
-M = TypeVar("M", bound=Message)
 
 MAX_MESSAGE_BYTES: Final = 256 * 1024
 MAX_TEXT_CHARS: Final = 2048
@@ -170,13 +168,13 @@ def to_line(text: str, max_chars: int = MAX_TEXT_CHARS) -> str:
     return to_printable_line(text, max_chars)
 
 
-def fit(message: M, max_chars: int = MAX_TEXT_CHARS) -> M:
+def fit[M: Message](message: M, max_chars: int = MAX_TEXT_CHARS) -> M:
     """Brings a message that is to be sent within the limits, in place, and returns it. No text stays longer."""
     _apply_limits(message, max_chars, is_received=False)
     return message
 
 
-def accept(message: M) -> M:
+def accept[M: Message](message: M) -> M:
     """Brings a peer's message within the limits, in place, and returns it. Raises ``cluster.malformed``."""
     _apply_limits(message, MAX_TEXT_CHARS, is_received=True)
     return message

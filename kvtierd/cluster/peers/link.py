@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import dataclasses
 from collections.abc import AsyncGenerator, Callable, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
@@ -40,8 +40,6 @@ from kvtierd.errors import ClusterError
 MAX_ANSWERS = 16  # to one election message
 HEALTH_CHECK_SECONDS = 3600.0  # a call that fails later queues a new health check
 MAX_QUICK_FORWARDS = 3  # at once, so that they leave streams of the shared connection to an election
-Reply = TypeVar("Reply")
-Wire = TypeVar("Wire")
 # The replies that can carry a ``KvtierError``.
 FailableReply = (
     pb.TakeOverReply
@@ -374,7 +372,7 @@ class PeerLink:
             stream.cancel()
         return bytes(reply)
 
-    async def report_workers(
+    async def report_workers[Reply](
         self,
         request: pb.ReportWorkersRequest,
         read: Callable[[pb.ReportWorkersReply], Reply],
@@ -461,7 +459,9 @@ class PeerLink:
             self._refusals.record(self.name, "own-certificate", error.message, what="peer not called")
             raise
 
-    async def _call(self, method: str, request: Any, reply: type[Reply], timeout_seconds: float) -> Reply:
+    async def _call[Reply](
+        self, method: str, request: Any, reply: type[Reply], timeout_seconds: float
+    ) -> Reply:
         """Makes a unary call, records the outcome on the link, and returns the reply or raises ``ClusterError``."""
         methods = await self._ensure_stub()
         try:
@@ -489,7 +489,7 @@ class PeerLink:
                 code="cluster.unreachable",
             ) from None
 
-    def _parse_reply(self, read: Callable[[Wire], Reply], wire: Wire) -> Reply:
+    def _parse_reply[Wire, Reply](self, read: Callable[[Wire], Reply], wire: Wire) -> Reply:
         """Returns ``read(wire)``; a ``ClusterError`` is recorded as a malformed reply and raised again."""
         try:
             return read(wire)

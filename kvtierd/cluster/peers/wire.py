@@ -9,7 +9,7 @@ import copy
 import dataclasses
 import functools
 from collections.abc import Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from google.protobuf.message import Message
 
@@ -28,16 +28,13 @@ from kvtierd.cluster.peers.limits import (
 from kvtierd.cluster.v1 import peers_pb2 as pb
 from kvtierd.errors import KvtierError
 
-M = TypeVar("M", bound=Message)
-R = TypeVar("R")
-
 # A heartbeat's reply also has a view and a summary.
 _MAX_ENCODED_BYTES: Final = MAX_MESSAGE_BYTES // 2
 _SHORTER_TEXT_CHARS: Final = (512, 128)
 _CACHED_SENDERS: Final = 128  # the hosts of the largest pool
 
 
-def encode(kind: type[M], *records: object, **given: Any) -> M:
+def encode[M: Message](kind: type[M], *records: object, **given: Any) -> M:
     """Returns what ``to_message`` does, within the limits. Texts are cut further if it would be too large to send."""
     message = fit(to_message(kind, *records, **given))
     for max_chars in _SHORTER_TEXT_CHARS:
@@ -46,12 +43,12 @@ def encode(kind: type[M], *records: object, **given: Any) -> M:
     return message
 
 
-def decode(kind: type[R], message: Message, **given: Any) -> R:
+def decode[R](kind: type[R], message: Message, **given: Any) -> R:
     """Returns what ``from_message`` does, of a peer's message. Raises ``cluster.malformed``."""
     return decode_accepted(kind, accept(message), **given)
 
 
-def decode_accepted(kind: type[R], message: Message, **given: Any) -> R:
+def decode_accepted[R](kind: type[R], message: Message, **given: Any) -> R:
     """Does the same for a message that ``accept`` has passed, or a part of one."""
     try:
         return from_message(kind, message, **given)
@@ -59,7 +56,7 @@ def decode_accepted(kind: type[R], message: Message, **given: Any) -> R:
         raise malformed_error(f"its {message.DESCRIPTOR.name} has an invalid value") from None
 
 
-def error_to_wire(kind: type[M], error: KvtierError) -> M:
+def error_to_wire[M: Message](kind: type[M], error: KvtierError) -> M:
     """Returns a reply that carries the error with its code and hint, so that the gRPC call itself succeeds."""
     return encode(kind, code=error.stable_code, problem=error.message, why=error.why, hint=error.hint)
 

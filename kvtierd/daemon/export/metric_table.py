@@ -10,7 +10,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from kvtierd.base.events import Event
 from kvtierd.base.problems import Problem, distinct_lines
@@ -43,7 +43,6 @@ from kvtierd.units.views import UnitView
 WINDOW_NAMES: Final[Mapping[int, str]] = {60: "1m", 300: "5m", 3600: "1h"}
 TIER_STATES: Final = ("down", "meta_up", "pool_ready", "joinable")
 
-T = TypeVar("T")
 Labels = tuple[str, ...]
 Items = Sequence[tuple[Labels, T]]
 Value = float | Mapping[Any, float | None] | None
@@ -83,7 +82,7 @@ class ExporterState:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Metric(Generic[T]):
+class Metric[T]:
     """One metric. ``labels`` are those that it has beyond its group's."""
 
     name: str
@@ -102,7 +101,7 @@ class AgeMetric(Metric[T]):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class MetricGroup(Generic[T]):
+class MetricGroup[T]:
     """The metrics of one kind of thing, such as engines. ``items`` lists those with the values of their ``labels``."""
 
     labels: Labels
@@ -111,7 +110,7 @@ class MetricGroup(Generic[T]):
     max_items: int | None = None
 
 
-def _single_item(item: T | None) -> Items[T]:
+def _single_item[T](item: T | None) -> Items[T]:
     """Returns a list with the item and no label values; an empty list for ``None``."""
     return [] if item is None else [((), item)]
 

@@ -26,7 +26,7 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Container, Iterator
-from typing import TypeVar, TypeVarTuple
+from typing import TypeVarTuple
 
 from kvtierd.base.tasks import wait_for_event
 from kvtierd.endpoint.clients import ClientProcess, ProcessIdentity
@@ -62,7 +62,6 @@ HELLO_SECONDS = 0.1  # a client of the config store sends its handshake at once
 UNKNOWN_ACCOUNT_SECONDS = 10.0  # the daemon looks into a starting container twice a second
 
 _Arguments = TypeVarTuple("_Arguments")
-_Result = TypeVar("_Result")
 
 
 class NotAdmitted(Exception):  # noqa: N818
@@ -177,7 +176,9 @@ class AdmissionControl:
             await asyncio.sleep(RETRY_SECONDS)
         return None
 
-    async def _look_up(self, function: Callable[[*_Arguments], _Result], *arguments: *_Arguments) -> _Result:
+    async def _look_up[Result](
+        self, function: Callable[[*_Arguments], Result], *arguments: *_Arguments
+    ) -> Result:
         """Calls a function that reads /proc in the worker thread. Raises ``NotAdmitted`` if the endpoint is stopping."""
         try:
             return await asyncio.get_running_loop().run_in_executor(

@@ -94,7 +94,7 @@ def regression_saving(intervals: Sequence[Interval], *, saturated: bool) -> Savi
         return None
     means = [_regression_variables(interval, saturated=saturated) for interval in intervals]
     steps = [
-        _RegressionVariables(*map(operator.sub, earlier, later))
+        _RegressionVariables(*map(operator.sub, earlier, later, strict=True))
         for earlier, later in itertools.pairwise(means)
     ]
     median_step = sorted(abs(step.loaded_tokens) for step in steps)[len(steps) // 2]
@@ -124,7 +124,7 @@ def regression_saving(intervals: Sequence[Interval], *, saturated: bool) -> Savi
         return None
     # Three robust standard errors. Each interval is in two steps, which adds half to the variance.
     unexplained = _residuals(time_residuals, loaded_residuals)
-    spread = math.hypot(*map(operator.mul, loaded_residuals, unexplained))
+    spread = math.hypot(*map(operator.mul, loaded_residuals, unexplained, strict=True))
     return Saving(
         seconds=saved,
         error_seconds=3 * scale * math.sqrt(1.5) * spread,
@@ -187,7 +187,7 @@ def _queue_headroom(slower: Interval, faster: Interval, fixed_seconds: float) ->
 
 
 def _dot_product(left: Sequence[float], right: Sequence[float]) -> float:
-    return float(sum(map(operator.mul, left, right)))
+    return float(sum(map(operator.mul, left, right, strict=True)))
 
 
 def _residuals(values: Sequence[float], regressor: Sequence[float]) -> list[float]:

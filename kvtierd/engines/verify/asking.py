@@ -10,7 +10,7 @@ import json
 import secrets
 import time
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from kvtierd.base.foreign import DeadlineCalls
 from kvtierd.base.http import fetch_text
@@ -31,7 +31,6 @@ TOO_LONG_STATUSES: Final = frozenset({400, 413})
 # An engine that has just answered the same request says so of NaN in its result.
 _BROKEN_STATUSES: Final = frozenset({400, 500})
 _MAX_PREFILLED_TOKENS: Final = 4
-T = TypeVar("T")
 
 
 class Route(enum.StrEnum):
@@ -242,7 +241,7 @@ class Asker:
                 return await self._call_driver(self._subject.driver.observe, await fetch_metrics(urls, fetch))
         return None
 
-    async def _call_driver(self, method: Callable[[Any], T], argument: object) -> T:
+    async def _call_driver[T](self, method: Callable[[Any], T], argument: object) -> T:
         name = f"{method.__name__}() for {self._subject.spec.id}"
         return await self._calls.ask(name, functools.partial(method, argument), seconds=DRIVER_SECONDS)
 

@@ -7,7 +7,6 @@ import contextlib
 import dataclasses
 import http
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
 from urllib.parse import urlsplit
 
 from kvtierd.base.wording import unit_name
@@ -21,7 +20,6 @@ from kvtierd.plan.model import UPPER_TIERS, EngineTalk, HttpCall, NodePlan, Unit
 from kvtierd.plan.units import resolve_unit
 from kvtierd.plugins import PluginSet
 
-Unit = TypeVar("Unit", UnitSpec, pb.Unit)
 FLUSH_SECONDS = 30.0
 
 
@@ -102,7 +100,7 @@ def miss_memory_seconds(driver: EngineDriver, argv: Sequence[str]) -> float:
     return 0.0 if tell is None else float(tell(argv))
 
 
-def find_engine(name: str, units: Sequence[Unit]) -> Unit | None:
+def find_engine[Unit: (UnitSpec, pb.Unit)](name: str, units: Sequence[Unit]) -> Unit | None:
     """Returns the engine among ``units`` with this unit id, unit name or engine name, or ``None``."""
     engines = {unit.id: unit for unit in units if unit.kind == "engine"}
     with contextlib.suppress(UsageError):

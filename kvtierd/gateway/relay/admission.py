@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import time
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from aiohttp import web
 
 from kvtierd.base.json_fields import Passes
 from kvtierd.gateway.relay.refusals import RefusalError
-
-T = TypeVar("T")
 
 BODY_SECONDS: Final = 300.0
 MIN_BUFFER_BYTES: Final = 1024**3
@@ -75,7 +73,7 @@ class Bodies:
     def release(self, body: bytes) -> None:
         self._free_bytes += len(body)
 
-    async def work_on(self, body: bytes, passes: Passes[T]) -> T:
+    async def work_on[T](self, body: bytes, passes: Passes[T]) -> T:
         """Bodies that are large or slow to read take turns, and all streams move between two of their passes."""
         is_large = len(body) > LARGE_BODY_BYTES
         due_seconds = time.monotonic() + TURN_SECONDS

@@ -64,7 +64,7 @@ def hash_blocks(weights: str, parts: Iterable[Text]) -> Blocks:
         size_bytes = len(part)
         first_ends = FIRST_BLOCK_ENDS[: bisect.bisect_left(FIRST_BLOCK_ENDS, size_bytes)]
         ends_bytes = [*first_ends, *range(BLOCK_BYTES, size_bytes, BLOCK_BYTES), size_bytes]
-        pieces = map(part.__getitem__, map(slice, (0, *ends_bytes), ends_bytes))
+        pieces = map(part.__getitem__, map(slice, (0, *ends_bytes), ends_bytes, strict=False))
         # Each block's seed has its number, so that their order counts.
         digests += map(xxh3_64_intdigest, pieces, itertools.count(seed + len(digests)))
         ends += [(earlier_bytes + end) // TOKEN_BYTES for end in ends_bytes]

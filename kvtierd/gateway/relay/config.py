@@ -6,7 +6,7 @@ import dataclasses
 import json
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from kvtierd.base.secrets.client_keys import ClientKey, OldLines, read_client_keys
 from kvtierd.base.secrets.files import read_secret
@@ -14,8 +14,6 @@ from kvtierd.base.secrets.old_key_lines import RELAY_FILE
 from kvtierd.gateway.relay.doors import DoorAddress
 
 EXIT_CONFIG = 78  # a restart cannot help
-
-T = TypeVar("T")
 
 
 class StartError(Exception):
@@ -118,7 +116,7 @@ def read_keys_of_clients(config: dict[str, Any]) -> Sequence[ClientKey]:
     return _read_key_file(config["api_key_file"], lambda path: read_client_keys(path, old_lines)).keys
 
 
-def _read_key_file(path: str, read: Callable[[str], T]) -> T:
+def _read_key_file[T](path: str, read: Callable[[str], T]) -> T:
     try:
         return read(path)
     except OSError as error:

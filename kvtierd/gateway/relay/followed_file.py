@@ -5,14 +5,12 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 POLL_SECONDS: Final = 0.2
 
 
-class FollowedFile(Generic[T]):
+class FollowedFile[T]:
     """The last content of a file that could be parsed."""
 
     def __init__(self, path: Path, parse: Callable[[bytes], T], default: T) -> None:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 from kvtierd.errors import HugepageError
 from kvtierd.host.hugepages.files import HugepageCounts, HugepageFiles
@@ -29,9 +28,6 @@ _MAX_STALLED_ROUNDS = 2
 _PAUSE_SECONDS = 0.1
 
 OwnUse = Mapping[int | None, int]
-
-
-_Result = TypeVar("_Result")
 
 
 class HugepageManager:
@@ -277,9 +273,9 @@ class HugepageManager:
         size, node = entry.key
         return self._run_with_intent(entry, current, target, lambda: self._files.write(size, node, target))[0]
 
-    def _run_with_intent(
-        self, entry: LedgerEntry, current: int, target: int, change: Callable[[], _Result]
-    ) -> tuple[LedgerEntry, _Result]:
+    def _run_with_intent[Result](
+        self, entry: LedgerEntry, current: int, target: int, change: Callable[[], Result]
+    ) -> tuple[LedgerEntry, Result]:
         """Records the intent, runs ``change`` and records the outcome. Returns the new entry and the result.
 
         The outcome is recorded even if ``change`` raises.

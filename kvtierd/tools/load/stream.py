@@ -5,13 +5,11 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from kvtierd.errors import KvtierError, WorkloadError
 from kvtierd.tools.load.client import Dialect, OpenAiClient, RequestFailure
 from kvtierd.tools.load.origin import ServerOrigin
-
-T = TypeVar("T")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -69,7 +67,7 @@ def served_model(host: str, port: int) -> str:
     raise KvtierError(f"{host}:{port} lists no model", why=why, code="workload.models")
 
 
-def _run_with_client(host: str, port: int, operation: Callable[[OpenAiClient], Awaitable[T]]) -> T:
+def _run_with_client[T](host: str, port: int, operation: Callable[[OpenAiClient], Awaitable[T]]) -> T:
     """Runs ``operation`` with a temporary client on a new event loop, and returns the result."""
 
     async def call_and_close_client() -> T:

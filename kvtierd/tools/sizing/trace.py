@@ -16,7 +16,7 @@ import itertools
 from collections import deque
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Final, Literal
 
 from kvtierd.errors import WorkloadError
 from kvtierd.tools.dataset.conversations import Conversation, TraceRequest
@@ -29,8 +29,6 @@ from kvtierd.tools.tokens import Encode, load_tokenizer
 if TYPE_CHECKING:
     from kvtierd.tools.sizing.curve import BlockTrace
 
-T = TypeVar("T")
-R = TypeVar("R", Conversation, TraceRequest)
 
 _BATCH_BYTES: Final = 2 * 1024 * 1024
 # The item sizes of the array types "I" (tokens) and "Q" (block ids). ``_BlockHasher`` needs multiples of 4 bytes.
@@ -171,7 +169,9 @@ def _add_conversations(
             )
 
 
-def _count_backwards(requests: Iterator[R], facts: TraceFacts) -> Iterator[R]:
+def _count_backwards[R: (Conversation, TraceRequest)](
+    requests: Iterator[R], facts: TraceFacts
+) -> Iterator[R]:
     """Yields the requests unchanged, and counts each decreasing timestamp in ``facts.backwards``."""
     last = float("-inf")
     for request in requests:
@@ -197,7 +197,7 @@ def _group_by_session(requests: Iterator[TraceRequest]) -> Iterator[list[TraceRe
     yield turns
 
 
-def _interleave(conversations: Iterator[Iterator[T]], concurrent: int) -> Iterator[T]:
+def _interleave[T](conversations: Iterator[Iterator[T]], concurrent: int) -> Iterator[T]:
     """Yields the requests in sending order, with ``concurrent`` conversations taking turns."""
     running = deque(itertools.islice(conversations, concurrent))
     while running:

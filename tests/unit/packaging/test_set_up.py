@@ -49,7 +49,8 @@ elif sys.argv[1] == "venv":
     venv.create(sys.argv[-1], symlinks=True)
     (packages,) = pathlib.Path(sys.argv[-1]).glob("lib/*/site-packages")
     (packages / "kvtierd/memcache").mkdir(parents=True)
-    (packages / "kvtierd/memcache/install.py").write_text("import sys, venv; venv.create(sys.prefix + '/memcache', symlinks=True, clear=True)")
+    program = "import sys, venv; venv.create(sys.prefix + '/memcache', symlinks=True, clear=True)"
+    (packages / "kvtierd/memcache/install.py").write_text(program)
 else:
     with open("pip.log", "a") as log:
         print("uv", *sys.argv[1:], file=log)

@@ -34,7 +34,7 @@ def test_every_unfit_card_is_named_and_refuses_nothing():
         "device 5 has health Alarm",
         "device 6 is owned by container 0123456789ab",
     ]
-    assert all(map(str.startswith, said(made), beginnings))
+    assert all(map(str.startswith, said(made), beginnings, strict=False))
     assert (len(said(made)), made.refusals) == (4, ())
     assert "Critical" in made.unit(ENGINE).blocked
 
