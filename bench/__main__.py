@@ -1,7 +1,5 @@
 """Measures what kvtierd costs, and exits with 1 if a guard is missed. bench/README.md describes the parts."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import importlib

@@ -3,8 +3,6 @@
 ``python -m bench.bare_relay PORT TARGET_PORT [CERTIFICATE KEY]``; with the last two, its clients speak TLS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import sys

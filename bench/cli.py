@@ -1,7 +1,5 @@
 """Processor time of kvtierctl's quick verbs, beside that of the libraries they need."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What the packet filter costs, with the table of a node among 60. It needs root, for a network namespace."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import statistics

@@ -1,7 +1,5 @@
 """What a change of the master costs, on three real daemons over one emulated memory: ``python -m bench.cluster``."""
 
-from __future__ import annotations
-
 import os
 import signal
 import statistics

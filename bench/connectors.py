@@ -5,8 +5,6 @@ Every figure comes from pairs: the same work for both engines, one right after t
 bench/README.md describes the method.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import random

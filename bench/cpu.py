@@ -1,7 +1,5 @@
 """The processor time of other processes, and the core on which they spend it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

@@ -5,8 +5,6 @@ requests, so that a busy machine hurts both alike. The log is read and sampled a
 Keys have 100 bytes. A request looks its keys up, loads half, looks the rest up again and stores it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import runpy

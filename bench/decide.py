@@ -1,7 +1,5 @@
 """Measurements of the decider and the journal of actions, in this process."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 import tempfile

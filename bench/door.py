@@ -1,7 +1,5 @@
 """What the door and the chooser add to a request and to a token, and how many choices a door makes."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import random

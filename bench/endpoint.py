@@ -6,8 +6,6 @@ own endpoint, mutual TLS, the master's endpoint; both on this machine, so that n
 measured in turns, so that a busy machine hurts all alike. The guards compare with the endpoint of the last release.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import json

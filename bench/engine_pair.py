@@ -7,8 +7,6 @@ and to name its weights in the keys. It has no pool guard.
 For the cost of that guard alone, the second engine runs under a kvtierd of its own, with ``patch_engines = false``.
 """
 
-from __future__ import annotations
-
 import abc
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """What engine plugins cost: reading an engine's output, and one observation of eight engines without the HTTP calls."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from bench.ratios import in_turns, ratio_row

@@ -1,7 +1,5 @@
 """Where the plugins' ``engine-env`` scripts install the real engines."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Only the gate's code runs, with made-up frames. Its clock is the processor time, and the providers answer at once.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import statistics

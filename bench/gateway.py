@@ -1,7 +1,5 @@
 """What the gateway adds to a request, and what its policies and the pool gain, on reference engines."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import statistics

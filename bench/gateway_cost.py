@@ -1,7 +1,5 @@
 """What the gateway costs beside that of 0.7.0, SMG alone and nginx, and what large bodies do to it."""
 
-from __future__ import annotations
-
 import argparse
 import collections
 import contextlib

@@ -5,8 +5,6 @@ not cut into chunks, so no metric moves during one. Takes about an hour; with th
 and the restart are measured.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import json

@@ -4,8 +4,6 @@ The model has 269 MB, so a guarded engine's first start does not wait for their 
 With ``--engines COUNT`` it measures instead what the proofs of so many reference engines cost the daemon.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import time

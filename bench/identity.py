@@ -4,8 +4,6 @@ The 200 sampled shards are sparse files in which only the sampled pages have dat
 hashed ones are full, and take 4 GiB.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import json

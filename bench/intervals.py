@@ -1,7 +1,5 @@
 """95 % confidence intervals of paired measurements, and what they say about a target."""
 
-from __future__ import annotations
-
 import math
 import statistics
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A cluster with many engines or many nodes on one machine, with TLS and a CA that can sign revisions."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import subprocess

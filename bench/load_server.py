@@ -5,8 +5,6 @@ is what is measured. A prompt may hold ``delay=SECONDS`` and ``gap=SECONDS``. Th
 request's last byte to this token's write, as the server itself has measured it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -5,8 +5,6 @@ MetaService over mutual TLS. The figures are processor time, of all threads and 
 measured in turns. With ``haproxy`` on PATH, it is measured too: alone, and ending TLS in front of an endpoint.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

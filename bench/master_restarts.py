@@ -4,8 +4,6 @@ Three real daemons, a lease of 6 s. Busy processes are added only while the mach
 follow each other within the long lease of the one before, so each is also checked for a long lease of its own.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -4,8 +4,6 @@ Simulated providers of 32 hosts save new keys into a full pool, through the real
 The figures are processor time, and the set-ups are measured in turns.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

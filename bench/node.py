@@ -1,7 +1,5 @@
 """Measurements of the daemon on one host: start, rest, adoption, and the MetaService's death."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

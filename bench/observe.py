@@ -4,8 +4,6 @@
 network nor engines are in it; the whole cycle of observing and deciding asks over HTTP.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import subprocess

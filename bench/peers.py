@@ -5,8 +5,6 @@ greetings and connections are real, their servers are left out). The master's CP
 connections are read from the kernel.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ Two nodes run side by side, and only one's engines use its pool. Each prompt goe
 in random order. bench/README.md describes the method.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import itertools

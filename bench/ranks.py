@@ -4,8 +4,6 @@ Each engine is tried in three deployments of four ranks: four engines of one ran
 ``route_to_ranks``.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import collections

@@ -1,7 +1,5 @@
 """Rows that compare a time with the time of a reference. The two are measured in turns."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Real clients call the real MetaService through a recording proxy. Only lookups c
 takes or ends a lease of its own. The shares are upper bounds: a lookup counts if an identical one is still unanswered.
 """
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import random

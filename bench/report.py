@@ -1,7 +1,5 @@
 """One row a measurement, the table of them, and the exit status that follows from it."""
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from collections.abc import Iterable, Sequence

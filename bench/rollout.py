@@ -3,8 +3,6 @@
 A real daemon and the real gateway, with mock engines that take ``LOAD_SECONDS`` to load. Each model has one client.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

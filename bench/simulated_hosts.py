@@ -1,7 +1,5 @@
 """Other hosts as the master sees them: each has a certificate, and each of its dies a link that makes lookups."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import random

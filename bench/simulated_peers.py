@@ -4,8 +4,6 @@ Each has a real peer server, certificate, heartbeat and view stream, but no daem
 answered. A line on stdin makes them ask the master anew, and a line on stdout says that they have.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

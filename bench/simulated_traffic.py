@@ -1,7 +1,5 @@
 """Runs the real ``ChangeJudge`` on a gateway with one simulated engine for each model, on a simulated clock."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Makes the saves of vllm-ascend slow, and says when they have ended."""
 
-from __future__ import annotations
-
 import contextlib
 import tempfile
 import time

@@ -3,8 +3,6 @@
 ``python stand_in_engine.py LOADED_FILE ARGUMENTS_OF_VLLM`` opens its port once that file exists.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.server
 import json

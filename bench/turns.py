@@ -1,7 +1,5 @@
 """One team's TTFT beside another's flood, and what turns cost in throughput, on simulated engines."""
 
-from __future__ import annotations
-
 import bisect
 import dataclasses
 import itertools

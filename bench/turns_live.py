@@ -1,7 +1,5 @@
 """One team's TTFT beside another's flood, and what turns cost in throughput, on a real vLLM whose KV is the limit."""
 
-from __future__ import annotations
-
 import bisect
 import concurrent.futures
 import dataclasses

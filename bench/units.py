@@ -4,8 +4,6 @@
 For systemd's figures inside a booted one: ``python tests/support/guest.py .venv/bin/python -m bench.units``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

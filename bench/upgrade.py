@@ -5,8 +5,6 @@ a request every 100 ms, and the daemon is upgraded meanwhile. The unpacking alon
 this size costs on the machine.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import statistics

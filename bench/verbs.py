@@ -3,8 +3,6 @@
 A verb's figure is the processor time of kvtierctl and of the real daemons together, with their subprocesses.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

@@ -3,8 +3,6 @@
 The traffic is simulated and seeded, so the figures do not depend on the machine. bench/README.md has the method.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import statistics

@@ -1,7 +1,5 @@
 """``python -m bench.warm_pool``: what the reuse gate costs, and how soon a full pool is back after a crash."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from collections.abc import Iterator

@@ -4,8 +4,6 @@
 (not ours to ship); with it both convert the same file in one run, in turn, each in a process of its own.
 """
 
-from __future__ import annotations
-
 import filecmp
 import statistics
 import subprocess

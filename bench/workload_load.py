@@ -4,8 +4,6 @@ The server runs on another core. ``--vllm`` runs ``vllm bench serve`` of the ins
 ours before.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

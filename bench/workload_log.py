@@ -1,7 +1,5 @@
 """``python -m bench.workload_log [MEGABYTES]``: processor time and memory of ``kvtierctl size --log`` on a long log."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

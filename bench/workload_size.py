@@ -1,7 +1,5 @@
 """``python -m bench.workload_size [qa]``: the hit-rate curve of a million traced requests, or of 500 MB of QA pairs."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

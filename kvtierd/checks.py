@@ -4,8 +4,6 @@ Plugins add checks with the hook ``kvtierd_doctor_checks``. A check is read-only
 What it cannot determine it reports as ``unknown`` with the reason, never as a guess.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import re

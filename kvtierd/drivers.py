@@ -1,7 +1,5 @@
 """Wraps a plugin's driver so that every call has a deadline, and loads recorded engine profiles."""
 
-from __future__ import annotations
-
 import functools
 import json
 import re

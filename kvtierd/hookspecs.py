@@ -6,8 +6,6 @@ A plugin is an ordinary distribution with an entry point in the group ``kvtierd.
     refengine = "kvtierd_refengine.plugin"
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

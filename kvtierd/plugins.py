@@ -1,7 +1,5 @@
 """Finding and loading engine plugins. A plugin that is broken, hangs or is old is reported, never fatal."""
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import functools

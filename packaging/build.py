@@ -7,8 +7,6 @@ SOURCE_DATE_EPOCH is the time written into the packages; without it, the time of
 same commit with the same Python are the same, byte for byte.
 """
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import os

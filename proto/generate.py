@@ -4,8 +4,6 @@ protoc names modules by the proto path (``kvtierd.v1``); the code lives in the p
 gRPC files is rewritten. For the control service it also generates the typed methods of ``ControlClient``.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Starts our gateway, that of 0.7.0, its SMG alone, or nginx, each before engines on the loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """How long a body just below ``max_body`` holds up another stream, and how much memory it takes."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

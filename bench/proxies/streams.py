@@ -1,7 +1,5 @@
 """Mock engines that answer at once, and streams whose tokens the benchmark sends step by step."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence

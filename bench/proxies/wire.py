@@ -1,7 +1,5 @@
 """An engine's port and a client that take little processor time, so that many streams fit beside the gateway."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Puts doors beside the gateways of a benchmark."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import Sequence

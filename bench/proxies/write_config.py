@@ -3,8 +3,6 @@
 It runs in the interpreter of the release that is measured, so that the files are those of that release's own driver.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import pkgutil

@@ -1,7 +1,5 @@
 """Simulates the gateway's rule beside that of 0.7.0 and LMetric's, and compares their mean TTFT."""
 
-from __future__ import annotations
-
 import argparse
 import typing
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The costs are assumed, for a dense model of 32B on four cards. The clock may be a simulated one or an event loop.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import heapq

@@ -1,7 +1,5 @@
 """Runs the real gateway, four of them with a chooser, and that of 0.7.0 before simulated engines, in real time."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

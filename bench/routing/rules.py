@@ -1,7 +1,5 @@
 """The gateway's real rule, and models of two others. Each object chooses among engines of one role."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import math

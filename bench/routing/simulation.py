@@ -1,7 +1,5 @@
 """Plays traffic through a rule to simulated engines, on a simulated clock."""
 
-from __future__ import annotations
-
 import dataclasses
 import heapq
 import itertools

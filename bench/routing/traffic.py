@@ -1,7 +1,5 @@
 """The requests of a simulation: generated, or read from a trace."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Looks up user accounts, and decides who owns a unit's files and as whom root runs untrusted programs."""
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd

@@ -1,7 +1,5 @@
 """Exponential back-off. Pure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 _MAX_DOUBLINGS: Final = 64  # beyond every limit; a float overflows at 1,024

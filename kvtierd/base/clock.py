@@ -4,8 +4,6 @@ The functions read the system's clocks, unless the caller runs under another :cl
 does. Each unit's shim imports this module, so it imports nothing that costs memory.
 """
 
-from __future__ import annotations
-
 import contextvars
 import time
 

@@ -4,8 +4,6 @@ Only ``ready_within`` decides whether a start takes too long. So a limit that kv
 moment at which a start was awaited. A limit that the operator has given counts from the beginning.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

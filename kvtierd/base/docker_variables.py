@@ -1,7 +1,5 @@
 """Finds the variables among the options of ``docker run``. Pure, and light: each container's wrapper imports it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

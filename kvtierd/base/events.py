@@ -3,8 +3,6 @@
 An event that cannot be written (full disk) stays in memory and is counted in ``unwritten`` until ``flush`` succeeds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -1,7 +1,5 @@
 """Builds the command that adds an extra or a plugin to this installation. kvtierd itself is on no package index."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import importlib.util
 import json

@@ -3,8 +3,6 @@
 Keep the imports light: the shim of each unit loads this module.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

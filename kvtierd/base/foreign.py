@@ -5,8 +5,6 @@ against code that holds the GIL, such as a regular expression that backtracks fo
 then kills the daemon, and the units keep running.
 """
 
-from __future__ import annotations
-
 import contextlib
 import queue
 import threading

@@ -1,7 +1,5 @@
 """The base class of immutable models, and a way to remember what is derived from one."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 

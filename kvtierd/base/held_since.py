@@ -1,7 +1,5 @@
 """Tells since when conditions have held. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 
 

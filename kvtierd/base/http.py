@@ -4,8 +4,6 @@ It never sends ``Connection: close``: memcache_hybrid 1.3.0 answers that, and HT
 connection of its own, unless it asks to keep one and runs inside ``kept_connections``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

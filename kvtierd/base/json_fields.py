@@ -3,8 +3,6 @@
 A parsed body takes up to a hundred times its size, and seconds of time. Here a value stays the text that it is.
 """
 
-from __future__ import annotations
-
 import codecs
 import itertools
 import json

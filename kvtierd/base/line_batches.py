@@ -1,7 +1,5 @@
 """Groups lines of output into the messages of a stream."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Final
 

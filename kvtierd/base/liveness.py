@@ -1,7 +1,5 @@
 """Tells a process that runs from a zombie, which stays in ``/proc`` for ever where process 1 reaps no orphans."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kvtierd.base.processes import parse_stat

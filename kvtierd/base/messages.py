@@ -3,8 +3,6 @@
 A record is a dataclass, a named tuple or a pydantic model. A field that only one side has is left out.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import types

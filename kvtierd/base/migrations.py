@@ -6,8 +6,6 @@ today's shape as it is.
 Keep the imports light: the shim of a unit imports this.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 Imports little on purpose: the shim uses this module and has to stay small.
 """
 
-from __future__ import annotations
-
 from collections import namedtuple
 
 from kvtierd.base.system_calls import system_call

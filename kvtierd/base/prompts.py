@@ -3,8 +3,6 @@
 It works on the request's own bytes, so that a prompt of any shape costs no more than a pass over them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import re

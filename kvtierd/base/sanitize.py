@@ -1,7 +1,5 @@
 """Escapes untrusted text for display on a terminal, in a log or on a page. Pure."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

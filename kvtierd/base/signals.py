@@ -1,7 +1,5 @@
 """Protects a clean-up from being interrupted."""
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import threading

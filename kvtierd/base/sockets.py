@@ -3,8 +3,6 @@
 The kernel is asked with sock_diag(7). /proc/net/tcp is the fallback, since reading it walks every connection of the host.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import os

@@ -12,8 +12,6 @@ The same rules hold for all of them (``kvtierd.base.state_formats`` lists them):
 Keep the imports light: the shim of a unit reads and writes its record with this.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

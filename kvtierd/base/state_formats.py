@@ -4,8 +4,6 @@ A format is changed by a migration (``StateFormat``) and a sample of the new ver
 readers can do without needs neither.
 """
 
-from __future__ import annotations
-
 from kvtierd.base.migrations import (
     migrate_changes,
     migrate_engine_parts,

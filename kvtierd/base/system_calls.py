@@ -4,8 +4,6 @@ They are called from many layers, so a simulation gives its host through the con
 the daemon builds are arguments instead; see ``kvtierd.node.access``. Each unit's shim imports this module.
 """
 
-from __future__ import annotations
-
 import contextvars
 import functools
 

@@ -8,8 +8,6 @@ Periodic work is aligned to multiples of its period, so that one wake-up of the 
 A deadline of "now + period" also slips: a loop with the same period often comes just too early, and skips a turn.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ Text is UTF-8, with or without a byte order mark. A file whose name ends in .gz 
 opens its file once and never seeks, so pipes work.
 """
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import gzip

@@ -1,7 +1,5 @@
 """Words that all output for people shares: the names and states of units, counts and lists. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import Final

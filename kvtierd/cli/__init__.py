@@ -1,7 +1,5 @@
 """kvtierctl: one module per verb. Verbs import what they need when they run, so that each starts fast."""
 
-from __future__ import annotations
-
 import atexit
 import gc
 import io

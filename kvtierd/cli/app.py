@@ -1,7 +1,5 @@
 """The verbs of kvtierctl and its global options. A verb's module is imported only when the verb is called."""
 
-from __future__ import annotations
-
 import functools
 import importlib
 import inspect

@@ -1,7 +1,5 @@
 """kvtierctl apply, reload and rollback: put changed settings into effect, or take them back."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The text of kvtierctl apply and reload: what changes, what it costs, and what was done."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING
 

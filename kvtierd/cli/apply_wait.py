@@ -1,7 +1,5 @@
 """Has the daemon apply and judge the settings, and follows it to the verdict, also through its restart."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Callable, Sequence

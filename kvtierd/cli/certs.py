@@ -1,7 +1,5 @@
 """kvtierctl certs: a small certificate authority for the nodes. Needs no daemon."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """kvtierctl peers, switchover, promote, pause, resume."""
 
-from __future__ import annotations
-
 import time
 from typing import Annotated
 

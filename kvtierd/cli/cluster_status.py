@@ -1,7 +1,5 @@
 """kvtierctl status --cluster: one line for each node, the cluster's hit rates, and all problems and notes."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Finds who shows the whole cluster: this host's daemon, or from the CA's directory any node."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Shared by all verbs: common options, locating the daemon, and printing."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

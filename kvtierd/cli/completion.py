@@ -1,7 +1,5 @@
 """Shell completion of unit, engine and node names. If they cannot be found, nothing is offered or printed."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated

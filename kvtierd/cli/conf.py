@@ -1,7 +1,5 @@
 """kvtierctl conf check: validate a settings file or a MemCache conf file."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import re

@@ -1,7 +1,5 @@
 """Terminal tables and styles. Rich is slow to import, so verbs import this module only when they print."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """kvtierctl doctor: run the host checks and print their findings."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """kvtierctl engines: every engine of the cluster with its cards, queue and TTFT, and the free cards."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Annotated

@@ -1,7 +1,5 @@
 """kvtierctl events: print or follow the event log."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import json

@@ -1,7 +1,5 @@
 """The examples of every verb, for --help, docs/kvtierctl.md and kvtierctl(1). A verb that runs does not import them."""
 
-from __future__ import annotations
-
 # Verb -> what the example does -> its command line. The ordinary case comes first.
 EXAMPLES: dict[str, dict[str, str]] = {
     "status": {

@@ -1,7 +1,5 @@
 """Lets the reading verbs show what is on disk when the daemon does not answer or the settings are not valid."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator

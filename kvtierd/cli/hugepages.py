@@ -1,7 +1,5 @@
 """kvtierctl hugepages: show, reserve (also during boot) or release hugepages. Needs no daemon."""
 
-from __future__ import annotations
-
 import enum
 from pathlib import Path
 from typing import Annotated, Any

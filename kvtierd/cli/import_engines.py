@@ -1,7 +1,5 @@
 """kvtierctl import: print settings for the engines that run already, or for their start scripts."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Says after Ctrl-C what a verb leaves going on or undone, and which command continues."""
 
-from __future__ import annotations
-
 from kvtierd.cli.common import print_text
 
 _notice_lines: list[str] = []

@@ -1,7 +1,5 @@
 """kvtierctl inventory: print the hardware and software found on this host."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 

@@ -1,7 +1,5 @@
 """kvtierctl join: makes a host a node of a cluster, from its bundle."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

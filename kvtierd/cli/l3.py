@@ -1,7 +1,5 @@
 """kvtierctl l3: detach and attach the L3 of a running engine."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any
 
 import typer

@@ -1,7 +1,5 @@
 """kvtierctl logs: print or follow the output of a unit."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Sequence

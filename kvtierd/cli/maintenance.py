@@ -1,7 +1,5 @@
 """kvtierctl maintenance: marks a host as out, so that it raises no alarm, and as back."""
 
-from __future__ import annotations
-
 import platform
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """The first table of ``status`` and ``status --cluster``: what the clients of each model got in the last minute."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvtierd.cli.console import FittedTable, styled_text

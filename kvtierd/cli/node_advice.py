@@ -1,7 +1,5 @@
 """Rewrites the commands in another node's texts, so that they work when followed on this one."""
 
-from __future__ import annotations
-
 import re
 
 _VERBS_WITH_UNIT = frozenset({"logs", "start", "stop", "restart", "drain"})

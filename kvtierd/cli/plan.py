@@ -1,7 +1,5 @@
 """kvtierctl plan: compute and print a node's plan without applying it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -1,7 +1,5 @@
 """kvtierctl plugin new: generate the skeleton of an engine plugin."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 from typing import Annotated

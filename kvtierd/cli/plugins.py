@@ -1,7 +1,5 @@
 """kvtierctl plugins: list and validate the installed engine plugins."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import typer

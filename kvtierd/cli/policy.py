@@ -1,7 +1,5 @@
 """kvtierctl why and policy: explain, show, reset and simulate automatic decisions."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import textwrap

@@ -1,7 +1,5 @@
 """Arranges problems for the screen: the cause first, and its words only once. Pure. JSON has every problem in full."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 

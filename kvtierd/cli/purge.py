@@ -1,7 +1,5 @@
 """kvtierctl purge: drop all cached blocks from the pool."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

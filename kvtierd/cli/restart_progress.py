@@ -1,7 +1,5 @@
 """Says what ``kvtierctl restart`` waits for, while the daemon has yet to answer the request."""
 
-from __future__ import annotations
-
 import contextlib
 import threading
 from collections.abc import Callable, Iterator

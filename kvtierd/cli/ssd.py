@@ -1,7 +1,5 @@
 """kvtierctl ssd: list the disks of the SSD tier, take one over, give one back. Needs no daemon."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

@@ -1,7 +1,5 @@
 """kvtierctl status: render the state of tiers, units and clients."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

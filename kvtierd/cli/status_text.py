@@ -1,7 +1,5 @@
 """The text of ``kvtierctl status``. What is healthy and alike is summed up, so that it fits a terminal."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Sequence
 

@@ -1,7 +1,5 @@
 """kvtierctl support-bundle: collect diagnostics into an archive."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

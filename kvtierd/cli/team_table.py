@@ -1,7 +1,5 @@
 """The table of ``status --cluster`` with what each team has used in the last minute."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvtierd.cli.console import FittedTable, styled_text

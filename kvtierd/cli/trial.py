@@ -1,7 +1,5 @@
 """kvtierctl trial: try the planned pool without a model, and print each step's result."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from typing import TYPE_CHECKING, Annotated

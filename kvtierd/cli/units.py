@@ -1,7 +1,5 @@
 """kvtierctl start, stop, restart and drain: control the units of a node."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from pathlib import Path

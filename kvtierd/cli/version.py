@@ -1,7 +1,5 @@
 """kvtierctl version: print the installed and the running versions."""
 
-from __future__ import annotations
-
 import contextlib
 import importlib.metadata
 import platform

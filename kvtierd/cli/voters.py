@@ -1,7 +1,5 @@
 """kvtierctl voters: changes who votes in mode lease, in the epoch files of stopped daemons."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Releases had a switch for some verbs and an option with a value for others. Each
 other spelling is rewritten into it before typer parses the command line.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from typing import Final

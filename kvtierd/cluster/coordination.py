@@ -4,8 +4,6 @@
 seen. ``RUNTIME/lease-epoch`` holds the epoch in which the guard was last armed, for the next daemon.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Merges the event logs of all nodes by time. Each timestamp is from its own node's clock."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -3,8 +3,6 @@
 The daemon uses every ``[cluster] mode`` through that interface.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 Every node begins as a cluster of one, in which it is the master. A standalone node stays so.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 The functions read files and may resolve a name, so call them in a thread.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from pathlib import Path

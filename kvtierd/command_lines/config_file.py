@@ -3,8 +3,6 @@
 vLLM and SGLang turn the file into words and put them in front of the command's own, so the command line wins.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Parses ``docker run`` command lines, including podman's, nerdctl's and those in kvtierd's plan. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Collection, Sequence

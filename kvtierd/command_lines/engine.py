@@ -4,8 +4,6 @@ vLLM takes ``--a-b c``, ``--a_b=c``, ``--a.key value`` and a few short names; SG
 the last value wins, as in argparse.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import re

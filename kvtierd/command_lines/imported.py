@@ -1,7 +1,5 @@
 """What ``kvtierctl import`` gives to a driver's optional ``import_command``, and what it gets back."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from pydantic import Field

@@ -1,7 +1,5 @@
 """Splits an engine's options as argparse would, and converts them to ``[engine.args]``. Pure."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Gives a guarded engine's command line the pool's options back, as its guard does. See ``EnginePatch.guards_pool``."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 

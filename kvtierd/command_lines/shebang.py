@@ -1,7 +1,5 @@
 """Reads which Python runs an installed program such as ``vllm``. Pure."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 import shlex

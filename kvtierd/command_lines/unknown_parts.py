@@ -4,8 +4,6 @@ A *mark* stands in a word for a part such as ``$(hostname)``, and encodes its li
 variables like other text, so it matters only if it reaches a command that somebody asks about.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Distinguishes operators from processes of units, which may run as the same user and in the same group."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """The blocking client of the control service: deadlines and errors. Its methods are generated from control.proto."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Converts events to the control service's messages."""
 
-from __future__ import annotations
-
 from kvtierd.base.events import Event
 from kvtierd.control.v1 import control_pb2 as pb
 

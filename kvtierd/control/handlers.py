@@ -4,11 +4,10 @@ A handler gets the fields of the request as keyword arguments and returns the re
 streaming RPC it is an async generator. It reports an expected failure by raising ``KvtierError``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect
+from annotationlib import Format
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from typing import Any, NoReturn
 
@@ -41,7 +40,7 @@ def verb[F: Handler](rpc: str) -> Callable[[F], F]:
         Raises ``TypeError`` unless the method accepts the request's fields.
         """
         fields = SERVICE.methods_by_name[rpc].input_type.fields_by_name
-        inspect.signature(method).bind("self", **dict.fromkeys(fields))
+        inspect.signature(method, annotation_format=Format.STRING).bind("self", **dict.fromkeys(fields))
         vars(method)["rpc"] = rpc
         return method
 

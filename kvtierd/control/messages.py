@@ -1,7 +1,5 @@
 """Converts control messages to JSON values. Does not import gRPC, to keep kvtierctl's startup fast."""
 
-from __future__ import annotations
-
 from typing import Any
 
 

@@ -1,7 +1,5 @@
 """The client for ``--node``: the local daemon forwards each call to the named node."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable
 from pathlib import Path

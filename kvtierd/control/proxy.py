@@ -3,8 +3,6 @@
 gRPC does not expose the caller's pid, so it listens behind this proxy, where only kvtierd's own user can connect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable

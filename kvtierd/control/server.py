@@ -1,7 +1,5 @@
 """The control service: gRPC on a unix socket, mode 0660, with the standard health service beside it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import grp

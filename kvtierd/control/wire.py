@@ -1,7 +1,5 @@
 """Channel options, and the encoding of ``KvtierError`` (code, reason, hint) as gRPC trailing metadata."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import Any

@@ -13,8 +13,6 @@ An entry's ``part`` may have these methods, which take no arguments. The table f
 If a part has neither ``cancel`` nor ``close`` but a ``job``, that is cancelled.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from collections.abc import Awaitable, Callable, Sequence

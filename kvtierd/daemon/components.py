@@ -4,8 +4,6 @@ The problems, notes and end of an entry are methods of its part; ``kvtierd.daemo
 A safeguard is a step without which a planned stop could do harm, or the stopped unit might not come back.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvtierd.base.problems import Problem

@@ -1,7 +1,5 @@
 """Says why an engine has crashed: its first error and, after an error of a device, what is wrong with cards and links."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

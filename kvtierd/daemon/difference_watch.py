@@ -1,7 +1,5 @@
 """Tells the peers what this host runs, and reports where it differs from them. See docs/design/cluster-status.md."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Says where the running engines of one model differ, as they do while a change is half finished. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 

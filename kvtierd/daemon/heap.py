@@ -1,7 +1,5 @@
 """Keeps the daemon's resident memory small."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import gc

@@ -3,8 +3,6 @@
 Each host judges only itself, so a difference is reported once, and by the host that needs attention.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Decides for how long a restart may wait for the requests of an engine behind the gateway."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvtierd.base.clock import monotonic_seconds

@@ -5,8 +5,6 @@ compares the plan with what runs and starts the work that follows. A fault of th
 ``wiring`` builds the components, and ``components`` lists their steps.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Awaitable, Callable

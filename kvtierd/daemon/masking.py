@@ -1,7 +1,5 @@
 """Takes secrets and clients' text out of a reply of the control service, before it leaves the node."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """Samples the host memory of the units, and remembers what each run had when it became ready."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Final

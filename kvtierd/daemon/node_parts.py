@@ -1,7 +1,5 @@
 """Parts of the table of components for what has no component of its own, or is worded from several."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Sets up the daemon's logging and sends its notifications to systemd."""
 
-from __future__ import annotations
-
 import logging
 import math
 import os

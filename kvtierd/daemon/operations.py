@@ -1,7 +1,5 @@
 """Drains and stops units in order. The operator's verbs, the restart queue and the daemon's own end all use this."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """Gives the supervisor the reason why a unit may not start yet. Running units are not affected."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from kvtierd.base.clock import unix_seconds

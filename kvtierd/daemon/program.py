@@ -1,7 +1,5 @@
 """The command line of kvtierd, and what it does before and after the loop runs."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

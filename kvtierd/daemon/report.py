@@ -1,7 +1,5 @@
 """Builds the node's status, which kvtierctl, /status.json and the status page show. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Collection, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Executes the restarts that the scheduler begins: leave the gateway, drain, quiesce, restart."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Container

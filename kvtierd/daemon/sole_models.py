@@ -1,7 +1,5 @@
 """Finds the models whose last engine an operator is about to take."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kvtierd.cluster.membership import Membership

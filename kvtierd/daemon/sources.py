@@ -1,7 +1,5 @@
 """Connects the running node to its observer, and adds its memory, ranks and engines to the facts sent to peers."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 

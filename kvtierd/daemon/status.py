@@ -1,7 +1,5 @@
 """Collects the node's status from its components, for kvtierctl, the metrics and the status page."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Watches the daemon's own directories for room, and writes the events that had to wait for it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from typing import Final

@@ -1,7 +1,5 @@
 """Turns the units' views into problems. Pure."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Builds the node's components, and connects them to each other, to the supervisor and to the peers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -3,8 +3,6 @@
 Needs neither a daemon nor valid settings: unavailable parts are listed in the manifest with the reason.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

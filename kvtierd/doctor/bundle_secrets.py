@@ -1,7 +1,5 @@
 """Keeps a node's secrets out of its support bundle, also when its settings are not valid."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Builds the check context for this host, or for a host recorded in a directory."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import time

@@ -1,7 +1,5 @@
 """Collects the engine command lines that doctor checks: planned engines, running ones, and the one given to it."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Final
 

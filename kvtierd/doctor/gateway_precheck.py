@@ -1,7 +1,5 @@
 """Runs doctor's checks of the gateway on a plan that changes it, for ``plan``, ``apply`` and its dry run alike."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvtierd.base.clock import unix_seconds

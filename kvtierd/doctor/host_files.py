@@ -3,8 +3,6 @@
 Modes, owners and free space come from ``stat`` and ``df``, so that a recorded host answers like a live one.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

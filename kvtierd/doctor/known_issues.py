@@ -4,8 +4,6 @@ An issue applies if the component's version is in ``versions`` and the node meet
 on how an engine is set up is for its plugin to judge.
 """
 
-from __future__ import annotations
-
 import re
 import tomllib
 from importlib import resources

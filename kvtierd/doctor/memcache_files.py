@@ -1,7 +1,5 @@
 """Finds and checks MemCache configuration files, given with ``--conf`` or named in a process's environment."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Ends a check as unknown where it cannot see kvtierd's own part of the host."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kvtierd.checks import CannotTellError, CheckContext

@@ -1,7 +1,5 @@
 """Writes docs/checks.md from the checks: ``python -m kvtierd.doctor.page > docs/checks.md``."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

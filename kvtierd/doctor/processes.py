@@ -3,8 +3,6 @@
 Of an environment only the variables that are asked for are kept: the rest may hold secrets.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import os

@@ -6,8 +6,6 @@ first ``@`` counts, whatever words come behind it. A file of the same name with 
 ``{"code": 1, "stderr": "...", "timed_out": true}``. What has no file is not installed there.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path

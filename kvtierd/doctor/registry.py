@@ -1,7 +1,5 @@
 """The registry of checks: the built-in groups, followed by those of plugins."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """Runs checks concurrently, with a deadline for each and one for all. A check that crashes is ``unknown``."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import inspect

@@ -4,8 +4,6 @@ All units share the results of one run. While no check has failed, a restart doe
 a MetaService has to be back in a second or two. An inconclusive or slow check does not block a start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Final, Literal
 

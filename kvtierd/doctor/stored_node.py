@@ -1,7 +1,5 @@
 """Reads what a node keeps on disk, without its daemon and whether or not its settings are valid. Changes nothing."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 from pathlib import Path

@@ -4,8 +4,6 @@ systemd's own answer (``systemctl show``) does not say which file a value is fro
 is not loaded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -11,8 +11,6 @@ Building is atomic: the directory appears complete under its final name or not a
 build at the same time all get a good one.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import hashlib

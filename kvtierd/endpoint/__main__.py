@@ -1,7 +1,5 @@
 """``python -m kvtierd.endpoint --config FILE.json``: runs until SIGTERM; exit 69 when a port is taken."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -5,8 +5,6 @@ once, when the command ``open_access_log`` passes the descriptor. The memory beg
 written; an entry is ``ACCESS_TIME`` and a whole frame. Another layout needs another command: endpoints outlive daemons.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import socket

@@ -1,7 +1,5 @@
 """Sums up what a set of links is doing, to decide whether a drain or a quiesce is complete. Pure."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ State is kept per process, not per connection: MemCache numbers requests per pro
 client, and only a process that already has a rank may reconnect ahead of the others.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import math

@@ -3,8 +3,6 @@
 No pydantic here: the endpoint is a small process of its own, and without it starts in half the time and memory.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import math

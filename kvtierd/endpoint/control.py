@@ -52,8 +52,6 @@ What a daemon does in a cluster:
   on a disk that outlives a reboot, because it has the highest epoch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """A relay process: a ``PeerRelay`` whose channel to the endpoint is its standard input."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import gc

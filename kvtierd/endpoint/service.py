@@ -1,7 +1,5 @@
 """The endpoint process: listeners, links, the watcher, commands and the state file, tied together."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import logging

@@ -1,7 +1,5 @@
 """Addresses and relay targets: the local MetaService or another node's endpoint. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from kvtierd.errors import EndpointError

@@ -1,7 +1,5 @@
 """Sends the HTTP calls of an engine's plan, with limits on time and size, and errors that name the engine."""
 
-from __future__ import annotations
-
 from kvtierd.base.http import HttpError, http_request
 from kvtierd.base.secrets.files import MASK, read_secret
 from kvtierd.engines.ranks import RankAddress

@@ -6,8 +6,6 @@ replaced, a foreign one is not. Nothing is pulled, and nothing is created on the
 No value of a variable is on the command line of docker's client, which every user of the host can read.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import functools

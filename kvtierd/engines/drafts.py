@@ -4,8 +4,6 @@ The share depends on the model and the prompts, so each data-parallel rank is co
 is restarted or degraded: other prompts can lower the share too.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import statistics
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ A drain rejects no request: the engine must be taken out of the gateway (``gatew
 balancer first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable

@@ -7,8 +7,6 @@ Where all ranks give a load the same id, no source is named and the ids are coun
 A report that a client may have written is *unconfirmed*: it is not counted, so it causes no action.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """Empties the L1 and L2 of a running engine, and makes sure that it has happened."""
 
-from __future__ import annotations
-
 import json
 
 from kvtierd.engines.drain import Observe, drain

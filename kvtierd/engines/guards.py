@@ -1,7 +1,5 @@
 """Finds the engines that have lost the pool to their guard, or run with an outdated one or none. See ``EnginePatch``."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from kvtierd.base.problems import Problem, ProblemKind

@@ -4,8 +4,6 @@ After one failed transfer, SGLang's prefill engine bans the decode engine until 
 nothing: the rule ``handover-failing`` does. vLLM reports a handover as it reports a load from the pool.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Final
 

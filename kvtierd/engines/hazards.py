@@ -1,7 +1,5 @@
 """Finds the engines that run with an option which can harm them. See ``Hazard``."""
 
-from __future__ import annotations
-
 from kvtierd.base.wording import unit_name
 from kvtierd.node.state import Node
 

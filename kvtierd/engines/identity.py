@@ -6,8 +6,6 @@ An engine reads its weights again while a partner runs with others. It is restar
 all bytes, and may come later. The keys have both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from kvtierd.base.clock import monotonic_seconds

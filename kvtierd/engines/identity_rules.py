@@ -1,7 +1,5 @@
 """Makes an engine's identity from its own and its partners' ids, and says when that must wait. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """Detaches and attaches the L3 of a running engine, for an operator (``kvtierctl l3``) or for the policy."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -4,8 +4,6 @@ Some engines (SGLang) must be idle for that. kvtierd cannot reject requests, so 
 request arrives meanwhile and the engine refuses, it waits again, up to the deadline.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable

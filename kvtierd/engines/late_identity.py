@@ -4,8 +4,6 @@ Such an engine has a guard, which takes the identity from a file, or gets its L3
 happens, so it stays without the pool. Its files are hashed once it has loaded them, so that the disk is first the engine's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import dataclasses

@@ -9,8 +9,6 @@ A file that was touched is also hashed again, if the keys have its hash.
 The first samples are stored, so a later daemon completes the proof.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import dataclasses

@@ -3,8 +3,6 @@
 A healing never supplies the sign for the next: what it does to the pool is no fault, and it uses up its engines' signs.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Finds the records in a line of an engine's output, and tells which of them the engine's logger has begun. Pure."""
 
-from __future__ import annotations
-
 import enum
 from typing import Final, NamedTuple
 

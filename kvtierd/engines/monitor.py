@@ -1,7 +1,5 @@
 """Watches the running engines: scrapes their metrics, follows their output, and looks for hangs."""
 
-from __future__ import annotations
-
 import functools
 import secrets
 from collections.abc import Callable, Iterator, Sequence

@@ -6,8 +6,6 @@ head, which takes the requests. The others are followers.
 ``part_runs`` decides. This module exchanges the parts' runs in heartbeats and carries the decisions out.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 from typing import Any

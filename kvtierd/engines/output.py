@@ -3,8 +3,6 @@
 A driver gets the lines in batches and in its own thread. A driver that hangs is disabled for that output and reported.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Gives the output of one run of an engine to its driver, and keeps what the driver finds. Blocking."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Sequence

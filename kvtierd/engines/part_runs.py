@@ -8,8 +8,6 @@ Nothing is concluded from a node that is silent. So a part may start while its o
 connect to that run. When the nodes hear of each other again, these two runs are paired, and end together.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Partners are the parts of a multi-host engine, and the prefill and decode engines of one model.
 """
 
-from __future__ import annotations
-
 import math
 
 from kvtierd.cluster.peers.facts import EngineKeys

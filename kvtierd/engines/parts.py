@@ -1,7 +1,5 @@
 """Exchanges the state of a multi-host engine's parts in heartbeats, so that they agree on L3."""
 
-from __future__ import annotations
-
 import enum
 
 from kvtierd.base.clock import boottime_seconds

@@ -1,7 +1,5 @@
 """Reads the markers of the drivers' patches: which are missing, and what they count. See ``EnginePatch``."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

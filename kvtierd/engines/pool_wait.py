@@ -3,8 +3,6 @@
 The head of a multi-host engine decides for all parts. The others run with L3 on or off as it does.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import enum

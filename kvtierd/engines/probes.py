@@ -3,8 +3,6 @@
 The engine's own answers decide which, so a model that the planner could not look at is probed rightly too.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 from collections.abc import Awaitable, Callable

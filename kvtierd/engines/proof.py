@@ -4,8 +4,6 @@ An open port is not enough: vLLM answers /health before it can generate, and an 
 answering. The check runs once per instance, after the probes pass; then ``engines.hangs`` watches the engine.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Lists an engine's data-parallel ranks, and says how a request is sent to one of them. No I/O."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Scrapes the engines' metrics and parses them with their drivers. A failing driver affects only its own engine."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import re

@@ -1,7 +1,5 @@
 """Reads an engine's weights before its start, as far as that start must wait for them."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """Asks this node's gateway for its workers and metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvtierd.base.foreign import describe_exception

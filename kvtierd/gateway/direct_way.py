@@ -4,8 +4,6 @@ An engine's node keeps it open for a gateway's node from when that asks for it, 
 it has come through the door. So a firewall that lacks the door's port cuts nobody off, and blocking a door opens nothing.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ An upgrade leaves the running gateway alone, and a crashed one starts with the f
 configuration, in the list of workers and in the gateway's answers are a format, and stay.
 """
 
-from __future__ import annotations
-
 import json
 import math
 from collections import Counter, defaultdict

@@ -3,8 +3,6 @@
 It signs its own certificate, and the daemon vouches for that to the peers. So it needs no CA, and opens no node's port.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import datetime

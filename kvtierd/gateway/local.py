@@ -1,7 +1,5 @@
 """The gateway's side on this node: saves the nodes' reports, writes the worker file and asks what the gateway routes to."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import dataclasses

@@ -1,7 +1,5 @@
 """Keeps this node's engines in the lists of all gateways, and takes one out and drains it before it stops."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

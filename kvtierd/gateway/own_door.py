@@ -1,7 +1,5 @@
 """The daemon's side of this host's door: its identity, the gateways that may call, and its roster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tries whether this host's gateway gets through the peers' doors, also while it does not use them yet."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

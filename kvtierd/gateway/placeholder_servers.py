@@ -1,7 +1,5 @@
 """The servers behind ``kvtierd.gateway.placeholders``: each passes a gateway's health check and refuses every request."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

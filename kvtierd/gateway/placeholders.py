@@ -4,8 +4,6 @@ A gateway answers 404 for a model without workers, which clients take as final. 
 health check, so each placeholder is a small server on loopback that does, and refuses every request. Ours needs none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence, Set
 
 from kvtierd.base.tasks import suppress_and_log

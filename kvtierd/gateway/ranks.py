@@ -4,8 +4,6 @@ A rank's id is that of its engine with a suffix. kvtierd lists an engine that ha
 gateway that finds the ranks behind one port by itself reports them so.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from kvtierd.plan.gateway import Worker, WorkerState

@@ -7,8 +7,6 @@ After an upgrade the running main process starts this file as its child, so the 
 the use of its channel must stay.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import functools

@@ -1,7 +1,5 @@
 """Scrapes this node's gateway. Its totals continue across restarts of the gateway."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final, NamedTuple
 

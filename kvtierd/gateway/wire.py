@@ -1,7 +1,5 @@
 """Converts worker reports and their confirmations to and from protobuf."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 from kvtierd.base.messages import to_message

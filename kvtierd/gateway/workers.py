@@ -3,8 +3,6 @@
 Each node reports its own engines; a gateway's list is made from the last report of every node.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import re

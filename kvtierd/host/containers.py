@@ -1,7 +1,5 @@
 """Asks docker or podman about containers and images on behalf of the daemon and kvtierctl. Blocking: use a thread."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

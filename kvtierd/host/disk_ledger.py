@@ -1,7 +1,5 @@
 """Records which disks an operator has given to the SSD tier, by identity and never by path."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Asks the kernel and libblkid what a disk is, what it holds and who uses it. Nothing here writes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -3,8 +3,6 @@
 Blocking. It imports little, since the wrapper of every container holds it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

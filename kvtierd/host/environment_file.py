@@ -1,7 +1,5 @@
 """Formats a service's environment for ``EnvironmentFile=``. Every user of the host can read its ``Environment=``."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ The C library rereads the file for every lookup, so a client that reconnects fin
 a file of its own, mounted from the host: that is written in place, since a file renamed over it would not be seen inside.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

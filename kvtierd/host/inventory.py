@@ -1,7 +1,5 @@
 """Takes a host's inventory. All sources are read concurrently, each with a deadline."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

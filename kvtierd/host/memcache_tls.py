@@ -5,8 +5,6 @@ directory, so that the originals keep whatever modes and links the renewal tool 
 user, their directories to kvtierd.
 """
 
-from __future__ import annotations
-
 import sysconfig
 from collections.abc import Iterable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Memory of a host: totals, NUMA nodes, hugepage pools, page sizes, /dev/shm. Reads files only."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import PurePosixPath

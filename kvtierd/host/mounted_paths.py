@@ -3,8 +3,6 @@
 A thread that waits for a mount cannot be cancelled and keeps the daemon from ending, so a child process reads them.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

@@ -3,8 +3,6 @@
 The live host is read with psutil. Under another root only files are available: no addresses, no port owners.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable
 

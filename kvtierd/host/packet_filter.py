@@ -1,7 +1,5 @@
 """Runs nft, and finds out whether a table is in force."""
 
-from __future__ import annotations
-
 import os
 import socket
 

@@ -5,8 +5,6 @@ to read as. It prints a line with the error number (0 for none), the time of the
 regular file and the real path in hexadecimal, and then the file's content.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

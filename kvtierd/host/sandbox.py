@@ -4,8 +4,6 @@ The Ascend driver takes every mount namespace but the host's for a container, an
 the namespace ends. So the driver's tools must not run in the sandbox, and programs that need more rights cannot.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping, Sequence

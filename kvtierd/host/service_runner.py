@@ -4,8 +4,6 @@
 itself opens files for the command's environment and output, in a directory that only root can enter.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

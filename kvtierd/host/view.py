@@ -4,8 +4,6 @@ With the default root and runner a ``HostView`` is this host. With a fixture tre
 any host, so that every reader in this package can be tested for hardware that is not at hand.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -8,8 +8,6 @@ A file's hash is the SHA-256 of its pieces' SHA-256, so that all cores can work 
 blocks, and hosts compare them. Another size of pieces needs a new version of identities.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

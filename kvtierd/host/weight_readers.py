@@ -1,7 +1,5 @@
 """Runs the programs that read an engine's weights: in a child, with the engine's rights, and never on the event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -7,8 +7,6 @@ file's real path, size and time of modification.
 Hosts compare fingerprints. Another sampling or choice of files needs a new version of identities.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

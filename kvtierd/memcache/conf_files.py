@@ -1,7 +1,5 @@
 """Reads MemCache configuration files from disk and validates them, including the paths they refer to."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -15,8 +15,6 @@ Measured behaviour:
   caller. An error therefore travels in the body (``error_answer``).
 """
 
-from __future__ import annotations
-
 import collections
 import enum
 import struct

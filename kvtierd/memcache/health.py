@@ -7,8 +7,6 @@
   a surviving client's rank, and breaks the whole pool when it leaves.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Collection, Mapping
 from typing import NamedTuple

@@ -7,8 +7,6 @@ MemCache's description of the blob, and then the key.
 The parsers take a whole frame. Unless their docstring says otherwise, another layout raises ``FramingError``.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Container, Iterable, Sequence
 from typing import NamedTuple

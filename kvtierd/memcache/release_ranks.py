@@ -1,7 +1,5 @@
 """Makes the config store tell all clients to unmap the ranks that nobody holds (see docs/design/reuse-gate.md)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

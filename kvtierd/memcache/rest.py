@@ -5,8 +5,6 @@ authentication, so that the service must listen on loopback only. See ``http_req
 Older releases answer 404 for routes that they lack; what those would tell is worked out from the segments.
 """
 
-from __future__ import annotations
-
 from http import HTTPStatus
 
 from kvtierd.base.http import HttpError, TlsFiles, http_request

@@ -4,8 +4,6 @@ The formats are those of memcache_hybrid 1.0 to 1.3, recorded in tests/fixtures/
 for forward compatibility; a missing or ill-typed field is an error.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Annotated

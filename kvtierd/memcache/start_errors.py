@@ -3,8 +3,6 @@
 Each layer of MemCache logs an error as a failure passes through it, so only the first one says what is wrong.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final, NamedTuple

@@ -4,8 +4,6 @@ A frame is the common header, ``_START``, a list of keys and a list of values. A
 and the bytes of each item. Counts and sizes are little-endian and have 64 bits.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Collection
 from typing import NamedTuple

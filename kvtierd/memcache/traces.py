@@ -1,7 +1,5 @@
 """Bounds MemFabric's traces: every process that joins the pool writes one of up to 10 MiB, and none is ever removed."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -4,8 +4,6 @@ Read from the wheels 1.1.0, 1.1.6, 1.2.0, 1.2.1 and 1.3.0 (1.0 has neither class
 another name; types are strict, as pybind raises TypeError for any other: a size is a string, a number is not.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal

@@ -5,8 +5,6 @@ silently misreads: misspelt prefixes, dropped lines, comments that become values
 problems out; it never raises on any input and takes bounded time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvtierd.mmc_conf.keyspec import FILE_NAME_BY_KIND, OTHER_KIND, V1_2, V1_5, FileKind, KeySpec

@@ -1,7 +1,5 @@
 """Proposes corrected lines. A line is shown only after the file has been checked again with it."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

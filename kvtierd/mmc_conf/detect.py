@@ -1,7 +1,5 @@
 """Tells the kind of a configuration file by its keys. Syntax and encoding may be broken: the checkers report that."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections.abc import Collection

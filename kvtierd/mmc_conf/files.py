@@ -1,7 +1,5 @@
 """Checks the content of a hand-written file of any kind that ``detect`` knows."""
 
-from __future__ import annotations
-
 import shlex
 from dataclasses import replace
 from functools import partial

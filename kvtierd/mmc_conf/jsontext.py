@@ -4,8 +4,6 @@
 and only the values are left to it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from bisect import bisect_right

@@ -17,8 +17,6 @@ Where the facts come from:
 * what came with 1.5: vllm-ascend's manual and recipes. They name only some of its keys.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from kvtierd.mmc_conf.keyspec import (

@@ -1,7 +1,5 @@
 """The specification of a conf key: its files, type, range, defaults and the releases that support it."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Looks up conf keys in their table, and suggests the nearest one for a misspelt name."""
 
-from __future__ import annotations
-
 import difflib
 import unicodedata
 from collections.abc import Iterable

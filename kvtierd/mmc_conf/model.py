@@ -1,7 +1,5 @@
 """What kvtierd sets in MemCache's files, as immutable values. Rendering checks them."""
 
-from __future__ import annotations
-
 from pydantic import BaseModel, ConfigDict, Field
 
 DEFAULT_LOG_PATH = "/var/log/memcache_hybrid"

@@ -5,8 +5,6 @@ lines and lines that begin with ``#``, silently drops lines without ``=``, and s
 ``=``. It knows no encoding: a byte order mark or a no-break space becomes part of the key.
 """
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from dataclasses import dataclass

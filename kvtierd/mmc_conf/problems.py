@@ -1,7 +1,5 @@
 """The validator's result type, and its interface for looking up paths."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from typing import Any, Literal

@@ -4,8 +4,6 @@ The output goes through the validator, so nothing is written that MemCache refus
 release supports are written, since it exits on any other.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvtierd.errors import ConfError

@@ -4,8 +4,6 @@ A rule applies only when the values it needs are readable; unreadable ones have 
 a file does not set take part with their defaults, since MemCache uses them: a port may collide with a default one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

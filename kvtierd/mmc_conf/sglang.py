@@ -5,8 +5,6 @@ an attribute of ``memcache_hybrid.MetaConfig``; ``--hicache-storage-backend-extr
 ``LocalConfig``, after taking SGLang's own keys out. Wrong types are a traceback, unknown keys only a warning in a log.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The validator for SGLang's JSON: first whether it is JSON, then keys and types, then the rules of the conf files."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

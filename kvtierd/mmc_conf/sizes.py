@@ -5,8 +5,6 @@ t, tb in any case; no unit means bytes. All units are powers of 1024: ``1GB`` is
 refused. MemCache silently reads ``1.2.3GB`` as 1.2 GB, so this module refuses it.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from fractions import Fraction

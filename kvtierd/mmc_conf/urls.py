@@ -5,8 +5,6 @@ it does not know as part of a host name, and resolves names once at the start. T
 forms only.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import ipaddress

@@ -5,8 +5,6 @@ integer has an optional sign and nothing else; most choices are case-insensitive
 line, comment and all.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field

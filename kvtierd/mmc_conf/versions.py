@@ -1,7 +1,5 @@
 """Lists the supported MemCache releases and resolves a version string to one of them."""
 
-from __future__ import annotations
-
 import math
 import re
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Tells from a model's config.json which kind of cache its layers keep. No I/O."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Mapping

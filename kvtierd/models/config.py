@@ -1,7 +1,5 @@
 """The text model of a config.json, with the defaults and aliases of its transformers class."""
 
-from __future__ import annotations
-
 import functools
 import json
 from collections.abc import Mapping

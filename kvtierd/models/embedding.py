@@ -3,8 +3,6 @@
 Only sure signs count: a model that is taken for one of these by mistake would lose the pool.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Which layers of a model cache what, and the shapes of their keys, values and recurrent states. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final, Literal
 

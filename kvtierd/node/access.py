@@ -1,7 +1,5 @@
 """What a daemon is given to reach its host, its peers and its operator."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 from collections.abc import Callable, Mapping

@@ -3,8 +3,6 @@
 An error before ``_apply_plan`` leaves the host unchanged, apart from an early reservation of hugepages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

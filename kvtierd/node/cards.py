@@ -3,8 +3,6 @@
 Also reports cards in bad health, and an npu-smi that fails. It stops nothing that runs, and resets no card.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Callable, Iterable, Sequence

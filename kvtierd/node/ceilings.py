@@ -1,7 +1,5 @@
 """Finds the ceilings of the pool that runs, on this node or on others. Only ranks that share them can join it."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Mapping, Set

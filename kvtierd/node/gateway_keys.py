@@ -3,8 +3,6 @@
 Their digests stay out of the plan, which is shown, sent to peers and kept for rollbacks. No copy of a key is stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

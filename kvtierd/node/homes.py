@@ -3,8 +3,6 @@
 Only the directories that are named here are ever touched, so no weights are deleted. No link is followed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

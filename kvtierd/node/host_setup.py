@@ -1,7 +1,5 @@
 """Writes a plan's files, makes its directories, reserves its hugepages, and stores the plan."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Callable

@@ -4,8 +4,6 @@ It plans again when the pool's ceilings turn out to be other than planned or hav
 provider of a larger size has left, so that its hugepages are given back.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 

@@ -3,8 +3,6 @@
 The driver's cards can appear minutes after kvtierd has started, so pool holders and engines wait for them after a boot.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ Any component may add a request; only ``kvtierd.rollout`` decides on them. Units
 no request: the supervisor starts them again.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Notices that the settings file differs from the settings in force. It never applies anything."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvtierd.base.problems import Problem, ProblemKind

@@ -1,7 +1,5 @@
 """What every component of the daemon needs to know: the settings, the plan and the units."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import math

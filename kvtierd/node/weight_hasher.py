@@ -1,7 +1,5 @@
 """Hashes each state of a file of weights once, however many engines load it."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import weakref

@@ -4,8 +4,6 @@ The user can replace any path there with a symlink at any time, so root must not
 code before it drops privileges, so the user needs no read access to it.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

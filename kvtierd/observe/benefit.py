@@ -1,7 +1,5 @@
 """PURE: what the pool does for one engine. Part of recorded snapshots: do not rename the fields."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Final
 

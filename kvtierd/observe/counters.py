@@ -4,8 +4,6 @@ A restart is detected by a new instance id or by a large drop. Sources can be wr
 parsing bug in a driver), so invalid values and small drops are ignored and flagged.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import math

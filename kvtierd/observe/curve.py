@@ -1,7 +1,5 @@
 """PURE: the snapshot's record of the curve, and its forms for ``kvtierctl status`` and the status page."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Final
 

@@ -4,8 +4,6 @@ Hit rates come from token counters, not from the rates that engines log. An impl
 lookups, becomes unknown and is listed in ``Snapshot.problems``.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import math

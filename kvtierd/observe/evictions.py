@@ -1,7 +1,5 @@
 """PURE: what the pool has evicted, and the note about that in the status."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from kvtierd.base.wording import pluralize

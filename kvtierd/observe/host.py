@@ -4,8 +4,6 @@ Memory is read from /proc and /sys under a configurable root, so tests can use f
 unkillably in a broken driver, so it runs in the background with exponential backoff.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Final

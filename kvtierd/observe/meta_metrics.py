@@ -5,8 +5,6 @@ including those in batches, while ``batch_*`` count calls; ``evict_operations_to
 ``query_hit_keys_total`` excludes what ``exist_key`` found.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Iterable, Mapping

@@ -5,8 +5,6 @@ deadline. A poll that is still running is neither awaited again nor started twic
 elsewhere and read through ``Sources``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

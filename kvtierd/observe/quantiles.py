@@ -1,7 +1,5 @@
 """PURE: quantiles of a histogram, as Prometheus' ``histogram_quantile`` makes them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

@@ -4,8 +4,6 @@ SHARDS (Waldspurger et al., FAST 2015) keeps the keys whose hash is below a thre
 What the sample has too many or too few references is credited to depth zero, as its authors propose (SHARDS-adj).
 """
 
-from __future__ import annotations
-
 import bisect
 import dataclasses
 from collections.abc import Iterable, Sequence

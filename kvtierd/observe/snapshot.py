@@ -5,8 +5,6 @@ kvtierd's first sample and continue across restarts of their source. Field names
 stored format: do not rename them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Mapping
 from typing import Literal

@@ -4,8 +4,6 @@ Every value is written through to an SSD. ``stored_keys`` then includes keys tha
 ``evict_operations_total`` includes keys that only left DRAM, again after each read from an SSD.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 

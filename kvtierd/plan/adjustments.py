@@ -5,8 +5,6 @@ stored in the state directory and survive a restart; ``kvtierctl policy reset`` 
 has found out about SSDs is kept the same way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Annotated
 

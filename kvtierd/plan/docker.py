@@ -7,8 +7,6 @@ libraries from the host. The directory of MemCache's files is mounted as a direc
 seen inside; a single mounted file would keep its old content.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import pairwise

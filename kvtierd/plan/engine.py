@@ -3,8 +3,6 @@
 The plugin API proper is ``kvtierd.hookspecs``; the value types live here because the planner owns them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, Literal, Protocol
 

@@ -1,7 +1,5 @@
 """Describes the options that an installed engine accepts, and validates a command line against them."""
 
-from __future__ import annotations
-
 import difflib
 import hashlib
 import json

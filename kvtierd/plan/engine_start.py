@@ -1,7 +1,5 @@
 """What a driver's optional ``read_start`` tells ``kvtierctl size`` about an engine's start."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Makes a Python module look like an installed plugin of an engine, without installing it."""
 
-from __future__ import annotations
-
 from kvtierd.plan.model import FileSpec
 
 

@@ -1,7 +1,5 @@
 """Builds the environment variables of units. Units inherit none, so everything they need is set here."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import PurePosixPath

@@ -1,7 +1,5 @@
 """The gateway driver protocol and its value types. Part of the plugin API (hook ``kvtierd_gateway_drivers``)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

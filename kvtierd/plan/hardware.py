@@ -5,8 +5,6 @@ device_rdma and needs hugepages for pooled DRAM; A3 over HCCS uses device_sdma w
 none; 950 (A5) uses device_urma.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Literal
 

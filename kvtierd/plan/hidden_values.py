@@ -1,7 +1,5 @@
 """Records in a plan which of its values the operator has supplied and may be secrets. Pure."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping
 

@@ -1,7 +1,5 @@
 """Tells the communication libraries of an engine which network interface leads to its other hosts."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvtierd.plan.engine import EngineContext

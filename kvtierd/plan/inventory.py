@@ -4,8 +4,6 @@ Every field that could not be found out is ``None`` (or an empty tuple), never z
 of memory is not "no memory".
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any, Literal, Self
 

@@ -4,8 +4,6 @@ Times come from measurements on MemCache 1.3.0: a MetaService is up in about 0.8
 can open its ports and still give up within 3 s, hence the hold-off.
 """
 
-from __future__ import annotations
-
 from kvtierd.plan.docker import IMAGE_CANN_HOME
 from kvtierd.plan.memcache.launcher import MemcacheLauncher, build_memcache_launcher
 from kvtierd.plan.model import (

@@ -3,8 +3,6 @@
 The planner makes it, ``kvtierctl plan`` shows it, and the reconcile loop compares it with reality.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping, Sequence

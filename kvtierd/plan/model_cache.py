@@ -1,7 +1,5 @@
 """Describes what a model's layers cache, and what an engine's driver says that the pool can do with that."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Mapping

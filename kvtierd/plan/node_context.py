@@ -1,7 +1,5 @@
 """Resolves what all planning steps share: the node's name, hardware series, master and MemCache installation."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from collections.abc import Set as AbstractSet

@@ -1,7 +1,5 @@
 """Computes a node's plan from settings and inventory. Pure: the same inputs give the same plan on any machine."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Iterable, Mapping
 from collections.abc import Set as AbstractSet

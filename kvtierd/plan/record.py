@@ -1,7 +1,5 @@
 """The base class of the value types in plans and inventories."""
 
-from __future__ import annotations
-
 from typing import Any, Self
 
 from kvtierd.base.frozen import FrozenModel

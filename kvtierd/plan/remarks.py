@@ -1,7 +1,5 @@
 """Collects the notes and refusals of a plan or an engine launch."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from kvtierd.plan.model import Note, Refusal

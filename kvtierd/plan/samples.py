@@ -3,8 +3,6 @@
 Engines export hundreds of series and a driver reads a handful of them, every second, for every engine.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import re

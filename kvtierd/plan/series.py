@@ -1,7 +1,5 @@
 """Detects the hardware series from NPU chip names."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The share of the pool that each engine contributes, where the engines provide the pool."""
 
-from __future__ import annotations
-
 import dataclasses
 
 

@@ -1,7 +1,5 @@
 """A unit's own host memory, as snapshots and heartbeats carry it. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable
 from typing import Final

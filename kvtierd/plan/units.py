@@ -1,7 +1,5 @@
 """Names the units, and has the constants that their specifications share."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Sequence
 

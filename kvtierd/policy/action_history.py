@@ -1,7 +1,5 @@
 """The results of earlier actions that rules take into account. Saved across restarts of the daemon."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Mapping
 from typing import Any

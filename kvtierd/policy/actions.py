@@ -1,7 +1,5 @@
 """Implements the policy's action interface with the same operations that the operator's verbs use."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The decider is pure; its state is saved to a file, so that budgets survive a res
 the background and are recorded in the journal, and their outcome goes back to the decider.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

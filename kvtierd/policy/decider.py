@@ -5,8 +5,6 @@ allow it. A proposal is pending until ``record_outcome`` is called or its deadli
 for every finding that did not fire.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ Every action is journaled before it starts and after it ends. It is verified by 
 succeed without having any effect on the pool.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """What a rule is, and the findings that it reports for a snapshot."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The interface through which actions change a node, and their errors. The daemon implements it."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from typing import Protocol

@@ -8,8 +8,6 @@ Write errors (a full disk) lose entries but never stop the daemon: ``problem`` r
 damaged file is renamed, never deleted.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

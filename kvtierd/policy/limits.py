@@ -4,8 +4,6 @@ The state is saved across restarts of the daemon. Timestamps use the snapshots' 
 saved actions then count as just done, because acting late is safer than acting too often.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Set
 from typing import Any

@@ -1,7 +1,5 @@
 """Adds and removes pool holders on this node, and resizes engines. What does not become ready is rolled back."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ Every action is reversible or safe to repeat; anything else is advice to the ope
 it interrupts an engine or the MetaService, or discards keys. ``text`` describes an action to the operator.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from collections.abc import Mapping

@@ -4,8 +4,6 @@
 value of the wrong type is an error.
 """
 
-from __future__ import annotations
-
 import json
 
 from pydantic import TypeAdapter, ValidationError

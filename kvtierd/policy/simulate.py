@@ -4,8 +4,6 @@ The recording does not react to actions. A replay shows when and how often the p
 effect.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Iterator
 from typing import Any

@@ -6,8 +6,6 @@ each change of MetaService until it has reconnected once, and when it is fenced,
 Any other loss is left to the rule ``engine-unregistered``.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 

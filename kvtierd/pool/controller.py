@@ -1,7 +1,5 @@
 """The I/O around ``PoolStateMachine``: queries the MetaService, executes the actions and saves the state."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

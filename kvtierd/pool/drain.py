@@ -7,8 +7,6 @@ Each drain has a name, so that drains may overlap. Its leader renews it at every
 expires soon after that daemon has died.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Adds events for what the endpoint has counted: passed deadlines, failed relay processes, and the gate's losses."""
 
-from __future__ import annotations
-
 import math
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds

@@ -3,8 +3,6 @@
 The master publishes its problems to the other nodes, so their texts have no figure that changes with each sample.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvtierd import __version__

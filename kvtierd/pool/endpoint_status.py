@@ -1,7 +1,5 @@
 """What the daemon reads of the endpoint's status. ``kvtierd.endpoint.commands.status`` describes the whole answer."""
 
-from __future__ import annotations
-
 from pydantic import AliasPath, BaseModel, Field
 
 from kvtierd.base.tasks import TaskFailure

@@ -4,8 +4,6 @@ The kernel accepts connections for a frozen process, so its probes pass. But bot
 even when they are idle. So one that gets no processor time at all is frozen, and one that is busy never looks so.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Collection
 

@@ -9,8 +9,6 @@ If one is cut off while it allocates, the endpoint does not let it reconnect, an
 One that does reconnect erases the role of rank 0; one cut mends that once it has left (see ``state_machine``).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The I/O around ``kvtierd.pool.leases``: samples the pool, and tells the engines their lease."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -3,8 +3,6 @@
 docs/design/late-copies.md has the reasons.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """The daemon's connection to the pool: the pool controller, the endpoint and the state of this node's clients."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Compacts memory before a pool holder takes fabric memory, and checks that a started pool uses its hugepages."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 MemCache ignores misspelt conf keys and binds defaults, and an answer on the metrics port may come from somebody else.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 

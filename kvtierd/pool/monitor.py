@@ -1,7 +1,5 @@
 """Samples the MetaService, the endpoint and the peers' facts, and passes them to the pool controller."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvtierd.base.clock import monotonic_seconds

@@ -1,7 +1,5 @@
 """Without an endpoint: has clients unmap a rank before a new provider gets it, and reports those that were away."""
 
-from __future__ import annotations
-
 import asyncio
 import urllib.parse
 from collections.abc import Collection, Mapping

@@ -3,8 +3,6 @@
 A million keys take it half a minute or more, during which it answers only every few seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Awaitable, Callable

@@ -13,8 +13,6 @@ Why it is needed (measured on MemCache 1.3.0):
   that was cut off while it joined has no role either, and no cut helps until it has left (see ``joining``).
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import enum

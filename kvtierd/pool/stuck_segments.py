@@ -4,8 +4,6 @@ MemCache 1.3.0 refuses to unmount a segment that is in use, and after some crash
 The rest then counts as free, so the pool may stop evicting and refuse all saves. A planned restart keeps the blocks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kvtierd.base.held_since import HeldSince

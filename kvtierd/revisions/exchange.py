@@ -4,8 +4,6 @@ A node calls only once it holds a revision: each peer at once when it has news, 
 depends on that peer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """Brings this host to the newest revision when it is its turn, or back from a withdrawn one."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools

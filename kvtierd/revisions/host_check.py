@@ -1,7 +1,5 @@
 """Finds out whether this host can take a text as its main settings file, and what that would change. Writes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Callable, Collection, Iterator

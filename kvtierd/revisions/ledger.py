@@ -1,7 +1,5 @@
 """What one node knows of the cluster's revisions, and how far it is with the newest. It is stored in one file."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A host's main settings file as revisions see it: its digest, its replacement, and the permission for that."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -3,8 +3,6 @@
 All of it travels and is stored as JSON. Each field is bounded, since it may come from a peer.
 """
 
-from __future__ import annotations
-
 import enum
 import functools
 import hashlib

@@ -3,8 +3,6 @@
 Each node computes this from the reports that it has heard, so no node leads, and the loss of any one stops nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from kvtierd.revisions.model import HostReport, HostStage

@@ -1,7 +1,5 @@
 """Finds what an operator's copy of the settings would undo, and brings the copy up to date. Pure."""
 
-from __future__ import annotations
-
 import difflib
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Makes the next revision from what the nodes have answered, or refuses it. Pure."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """A node's part in the cluster's revisions, as the daemon sees it: its round, its calls, its problems and notes."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Signs a revision with the CA's key, and checks that signature. ``cryptography`` is loaded only for that."""
 
-from __future__ import annotations
-
 import base64
 import zlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Follows the units' attempts, stores them in ``changes.json``, and exchanges them with the peers in heartbeats."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import math

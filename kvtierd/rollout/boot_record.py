@@ -1,7 +1,5 @@
 """Keeps ``boot.json``, from which a starting daemon learns whether it may fall back to earlier settings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kvtierd.base.clock import kernel_boot_id

@@ -3,8 +3,6 @@
 Nothing is written here, so the service that reserves hugepages before the daemon makes the same choice.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Nothing here restarts a unit, and nothing here keeps or restores an API key that a change has removed or replaced.
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds

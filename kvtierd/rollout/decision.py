@@ -6,8 +6,6 @@ The daemon asks anew in each round and after a drain; the policy asks before it 
 ``why_halted``.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from collections.abc import Callable, Collection, Sequence

@@ -1,7 +1,5 @@
 """Finds the engines whose ``config`` file has been edited since their start. Only an apply restarts them for that."""
 
-from __future__ import annotations
-
 from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.tasks import Job
 from kvtierd.base.wording import join_names, unit_name

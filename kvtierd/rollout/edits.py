@@ -3,8 +3,6 @@
 Above all that is an API key or another secret: whoever replaces or removes one may be locking somebody out.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvtierd.base.secrets.files import MASK

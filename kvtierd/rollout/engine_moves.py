@@ -1,7 +1,5 @@
 """Carries out ``moves``: defers the restart or start of an engine until others have released its ports and devices."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvtierd.base.wording import join_names

@@ -1,7 +1,5 @@
 """The settings that proved good or were lately applied on this node, and which of them a rollback returns to. Pure."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from collections.abc import Mapping

@@ -8,8 +8,6 @@ The hash of a value that may be a secret stays on its host, since it confirms gu
 name: they halt any new value for it, until some unit serves with one.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 

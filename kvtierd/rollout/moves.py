@@ -1,7 +1,5 @@
 """Orders the engines of a node that move onto each other's ports and devices. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

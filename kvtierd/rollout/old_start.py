@@ -3,8 +3,6 @@
 Since that start, links may have been switched, the image's tag moved, and its files edited or replaced.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import PurePosixPath

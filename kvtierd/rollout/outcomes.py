@@ -1,7 +1,5 @@
 """Ends the restart requests whose unit has come back, failed or gone. Pure."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from kvtierd.base.wording import state_sentence

@@ -1,7 +1,5 @@
 """Finds out in the background what each waiting restart would change."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from kvtierd.base.clock import monotonic_seconds

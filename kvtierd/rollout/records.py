@@ -1,7 +1,5 @@
 """What this node remembers: each unit's last good revision, and the attempts here and on its peers. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable
 from typing import Annotated

@@ -1,7 +1,5 @@
 """Makes the rename of an engine a restart: the old unit stays in the plan until it has the turn."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 
 from kvtierd.base.wording import unit_name

@@ -1,7 +1,5 @@
 """Keeps in ``restarts.json`` what the next daemon must know: the unfinished requests, and the counts of restarts."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from typing import Literal

@@ -1,7 +1,5 @@
 """A revision is all that a unit is started with. A change is the step from one revision to another. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from pathlib import PurePosixPath

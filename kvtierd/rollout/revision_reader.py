@@ -1,7 +1,5 @@
 """Asks the host which weights and image a unit would get, and whether the old ones are still there."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Asks ``decision`` about each request in each round, and carries the step out: wait, ask for the turn, or begin."""
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Callable, Collection, Iterator
 

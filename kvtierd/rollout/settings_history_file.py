@@ -1,7 +1,5 @@
 """Finds and reads a node's history of good settings without its daemon, whether or not its settings are valid."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Notices when the settings in force have been applied and when they have proved good, and stores their history."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Finds the engines that serve with other weights or another image than their settings name, and await no restart."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 

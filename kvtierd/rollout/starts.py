@@ -1,7 +1,5 @@
 """Carries out ``decision.why_start_keeps_revision``: a unit starts with the planned revision, or with its last good one."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvtierd.base.clock import monotonic_seconds

@@ -1,7 +1,5 @@
 """Decides which new engine is a removed one under another name. Pure."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Mapping, Sequence
 

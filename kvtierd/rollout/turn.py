@@ -5,8 +5,6 @@ the turn if the peers' answers to that announcement leave room for it. Of two th
 other. The holder keeps the turn until its unit serves or has failed.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from typing import NamedTuple

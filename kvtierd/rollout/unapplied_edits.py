@@ -4,8 +4,6 @@
 by an operator's ``restart`` or ``start`` of the engine. A boot or a crash only happens to bring it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The [cluster] section: mode, peers, certificates and etcd."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator

@@ -1,7 +1,5 @@
 """Exact copies of a settings file and its drop-ins, from which settings can be loaded and files restored."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Names the settings that differ between two sets of settings, with secrets masked. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """[[engine]]: the table as it is written, and each inference engine that it stands for."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import functools

@@ -4,8 +4,6 @@ Imported lazily: that library includes several cloud sources and takes longer to
 most starts have no such variable.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

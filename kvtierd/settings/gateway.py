@@ -1,7 +1,5 @@
 """[gateway]: one address for clients in front of the engines."""
 
-from __future__ import annotations
-
 import ipaddress
 from typing import Literal, Self
 

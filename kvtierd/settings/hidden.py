@@ -3,8 +3,6 @@
 Imports no pydantic: kvtierctl prints differences without it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final
 

@@ -4,8 +4,6 @@ Order, later wins: the file itself; ``conf.d/*.toml`` in its directory, by name;
 A drop-in's ``[[engine]]`` with a known name changes that engine, with a new name adds one.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import difflib
 import os

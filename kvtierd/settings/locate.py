@@ -3,8 +3,6 @@
 It parses only enough syntax to locate headers and keys: exactly in a valid file, approximately in an invalid one.
 """
 
-from __future__ import annotations
-
 import re
 
 Path = tuple[str | int, ...]

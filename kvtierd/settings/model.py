@@ -4,8 +4,6 @@ Descriptions are for operators: error hints and the reference are made from them
 when something reads it.
 """
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, field_validator, model_validator

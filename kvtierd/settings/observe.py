@@ -1,7 +1,5 @@
 """The [observe] section: the sampling interval and the metrics server."""
 
-from __future__ import annotations
-
 import ipaddress
 from typing import Annotated, Self
 

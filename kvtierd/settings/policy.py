@@ -1,7 +1,5 @@
 """The [policy] section: every number that the rules and limits use. Durations are in seconds, sizes in bytes."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator

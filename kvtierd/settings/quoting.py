@@ -3,8 +3,6 @@
 A value is quoted if it is valid for a key that kvtierd defines, or is known to be harmless.
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import datetime

@@ -3,8 +3,6 @@
 Imports no pydantic: kvtierctl prints differences without it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

@@ -3,8 +3,6 @@
 A replica's name and port follow from its own list and the table's other keys, never from the other lists.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, Final
 

@@ -1,7 +1,5 @@
 """Puts copies of settings files in place. A file that is replaced or removed stays under another name."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import fcntl

@@ -4,8 +4,6 @@ kvtierctl warns of invalid settings, but building the model is slow. So the daem
 valid, and kvtierctl validates only files that differ from that record.
 """
 
-from __future__ import annotations
-
 import contextlib
 import difflib
 import re

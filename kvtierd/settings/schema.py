@@ -1,7 +1,5 @@
 """Looks up keys in the settings model."""
 
-from __future__ import annotations
-
 import types
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 

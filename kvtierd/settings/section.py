@@ -1,7 +1,5 @@
 """The base classes and field types that the settings sections share."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Literal, Self
 

@@ -1,7 +1,5 @@
 """The files and variables that settings come from. Does not import the models."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 from pathlib import Path

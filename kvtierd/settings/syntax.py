@@ -1,7 +1,5 @@
 """Parses the text of a settings file, and corrects the mistakes in it that are hard to see. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 import tomllib

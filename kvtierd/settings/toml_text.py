@@ -1,7 +1,5 @@
 """Writes settings as TOML, in the layout of the manual's examples. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

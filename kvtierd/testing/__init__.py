@@ -4,8 +4,6 @@ The suite is run with ``pytest --kvtierd-plugin NAME``; :func:`conformance_probl
 here is imported before it is used: every pytest run in this interpreter loads this package.
 """
 
-from __future__ import annotations
-
 import importlib
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Runs the conformance suite on a driver without pytest."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from kvtierd.testing import launch_checks, reading_checks

@@ -1,7 +1,5 @@
 """The conformance suite as pytest tests. ``pytest --kvtierd-plugin NAME`` collects it; see docs/plugins.md."""
 
-from __future__ import annotations
-
 import traceback
 
 import pytest

@@ -1,7 +1,5 @@
 """A valid EngineContext for tests, on a small recorded host."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvtierd.mmc_conf.model import LocalConf

@@ -1,7 +1,5 @@
 """A fake engine for tests: an HTTP server with vLLM's routes and metric names, and scripted failures."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections import deque

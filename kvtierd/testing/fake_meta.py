@@ -4,8 +4,6 @@ The shapes are those recorded from the real one. Its quirks are kept: a refusal 
 HEAD is 405, and a request with ``Connection: close`` or of HTTP/1.0 gets an answer without a body.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Detects I/O in plugin code and limits its run time."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Inputs for the conformance checks: recorded output of real engines, and malformed variants of it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 # No value is zero, so that a zero in an observation was made up by the driver.

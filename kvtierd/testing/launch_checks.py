@@ -1,7 +1,5 @@
 """Conformance checks for a driver's attributes and ``launch``. A failed check shows its docstring to the user."""
 
-from __future__ import annotations
-
 import functools
 import math
 import os

@@ -1,7 +1,5 @@
 """Finding the plugin that the suite is to check: an installed one, or a module on the path."""
 
-from __future__ import annotations
-
 import dataclasses
 import tomllib
 from importlib.metadata import EntryPoint

@@ -1,7 +1,5 @@
 """The threaded HTTP server on a loopback port on which the fakes are built."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

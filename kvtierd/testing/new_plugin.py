@@ -1,7 +1,5 @@
 """Writing the skeleton of an engine plugin: a distribution that works and whose tests pass as written."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import importlib.resources
 import importlib.util

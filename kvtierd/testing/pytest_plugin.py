@@ -3,8 +3,6 @@
 pytest loads this module in every run of this interpreter, so it imports nothing of kvtierd before it is asked to.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Conformance checks for a driver's parsers and HTTP calls. A failed check shows its docstring to the user."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 import json

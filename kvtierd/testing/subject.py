@@ -1,7 +1,5 @@
 """The driver under test, the situations it is tested in, and the assertions of the conformance checks."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import re

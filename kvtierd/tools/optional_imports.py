@@ -1,7 +1,5 @@
 """Imports the optional dependencies of the workload tools, with an install hint if one is missing."""
 
-from __future__ import annotations
-
 import importlib
 import importlib.util
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Loads a model's tokenizer from local files."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

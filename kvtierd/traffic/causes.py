@@ -3,8 +3,6 @@
 No sentence has a figure, so that all nodes have the same one and the cluster's status shows it once.
 """
 
-from __future__ import annotations
-
 import shlex
 
 from kvtierd.base.problems import Problem, ProblemKind

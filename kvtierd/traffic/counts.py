@@ -1,7 +1,5 @@
 """Turns the counters of gateways and engines into responses by model and class. Pure."""
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Collection, Iterable, Mapping
 from typing import Final

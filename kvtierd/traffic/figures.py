@@ -1,7 +1,5 @@
 """Joins what gateways and engines have measured into one row for each model."""
 
-from __future__ import annotations
-
 import collections
 import math
 from collections.abc import Iterable, Mapping, Sequence

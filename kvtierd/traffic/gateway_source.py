@@ -1,7 +1,5 @@
 """Follows the clients of this node's gateway, model by model."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Collection, Iterable, Mapping
 

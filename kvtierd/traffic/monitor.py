@@ -1,7 +1,5 @@
 """Feeds the scrapes of this node's gateway and engines to their watches, and keeps their records in ``traffic.json``."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Final

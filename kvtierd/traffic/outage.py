@@ -4,8 +4,6 @@ Server errors count always. Refusals (any 4xx but 429) may be the client's own f
 taken the place of the successes after a change.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Follows what each team gets at this node's gateway, and joins the figures of all gateways. Pure."""
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """Reserves a trial's hugepages under a ledger of its own, so that it gives back only what it has added. Blocking."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -1,7 +1,5 @@
 """Finds what a trial must not disturb: a pool that runs or is due on this host, and engines. Blocking."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 from pathlib import Path

@@ -4,8 +4,6 @@ The trial's pool is standalone, with its own directories and ports. Each engine 
 environment, but runs ``run_ranks.py`` in place of the model.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import re

@@ -1,7 +1,5 @@
 """Collects the steps of a trial with their results."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import time

@@ -1,7 +1,5 @@
 """Checks that the cards and the memory of a trial are free. Pure."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvtierd.base.wording import join_names

@@ -1,7 +1,5 @@
 """Runs a trial: the guards, a pool without the endpoint, a pool with it, and the clean-up."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

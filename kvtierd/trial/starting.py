@@ -1,7 +1,5 @@
 """Starts one unit of a trial, waits until it is ready, and explains a failure by MemCache's first error."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Sequence

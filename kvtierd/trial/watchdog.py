@@ -4,8 +4,6 @@ The trial starts ``python -m kvtierd.trial.watchdog STATE RUNTIME`` with a pipe 
 The watchdog inherits the lock of the workspace, so the next trial waits for it.
 """
 
-from __future__ import annotations
-
 import sys
 
 

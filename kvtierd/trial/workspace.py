@@ -1,7 +1,5 @@
 """Records what a trial makes before it is made, and removes it. The same code cleans up after a killed trial."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable

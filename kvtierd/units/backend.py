@@ -4,8 +4,6 @@ A backend runs processes and records how they ended. It knows nothing of readine
 states: that is the supervisor's. Units outlive the process that started them.
 """
 
-from __future__ import annotations
-
 import builtins
 import dataclasses
 import signal as signals

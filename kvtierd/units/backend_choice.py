@@ -3,8 +3,6 @@
 Units that run are never started a second time: as long as some are left under the other backend, it stays in use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import os

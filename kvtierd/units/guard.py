@@ -8,8 +8,6 @@ killed as well (``WatchdogSignal=SIGKILL``). Under a shim, the shim is the guard
 Command line (behind the boot line's import root): ``DEADLINE_FILE PROGRAM ARGUMENT...``
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

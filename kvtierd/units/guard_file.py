@@ -4,8 +4,6 @@
 restarts of the daemon, and is the same for all readers. It imports little, since each shim loads it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 

@@ -1,7 +1,5 @@
 """Asks systemd whether the host is shutting down."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 

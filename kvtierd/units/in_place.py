@@ -5,8 +5,6 @@ name, on ``kvtierd-restart-PID-RANDOM``. It receives the new command line as a J
 server keeps running. Without an answer the unit is stopped and started.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import json

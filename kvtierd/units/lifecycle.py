@@ -10,8 +10,6 @@ reconcile loop, also when nothing changed. Times are monotonic seconds.
                                     +-> failed (will not be retried)
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import replace
 from signal import SIGKILL

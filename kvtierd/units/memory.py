@@ -4,8 +4,6 @@ That is their resident anonymous memory. It leaves out a pool in shared memory, 
 and the weights in the page cache. A cgroup would count those, and only units under systemd or docker have one.
 """
 
-from __future__ import annotations
-
 import functools
 import os
 import re

@@ -1,7 +1,5 @@
 """Runs readiness probes with timeouts. Failures are returned with a reason, never raised."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import os

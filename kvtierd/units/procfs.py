@@ -6,8 +6,6 @@ Process ids are reused, so a process is identified by its id and its start time
 Imports little on purpose: the shim uses this module and has to stay small.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """Reads what a unit has written, without a daemon and under either backend. Changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Lets a process inherit the orphans below it, which otherwise go to process 1."""
 
-from __future__ import annotations
-
 import ctypes
 
 PR_SET_CHILD_SUBREAPER = 36

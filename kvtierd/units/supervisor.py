@@ -4,8 +4,6 @@ Slow things (stops, starts, probes, sampling a unit whose shim hangs) run as tas
 later pass, so that no unit ever waits for another one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

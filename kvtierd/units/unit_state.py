@@ -1,7 +1,5 @@
 """The input, status and output types of the unit state machine in ``kvtierd.units.lifecycle``."""
 
-from __future__ import annotations
-
 import dataclasses
 from enum import StrEnum
 from typing import Literal

@@ -1,7 +1,5 @@
 """The supervisor's public types: unit views, events, and callbacks for start preconditions and extra checks."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Awaitable, Callable, Mapping, Sequence

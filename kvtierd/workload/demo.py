@@ -1,7 +1,5 @@
 """Runs a temporary emulated node in a private directory, for the demo and for tests."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

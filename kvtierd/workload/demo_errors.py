@@ -1,7 +1,5 @@
 """Rewords a node's error for the user of the demo, whose node has been removed by the time they read it."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Turns the name of the demo's model into a directory, as ``plan`` advises operators to."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 from typing import Final

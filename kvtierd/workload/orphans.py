@@ -1,7 +1,5 @@
 """Kills and reaps the processes that the demo has started. Process 1 of a container may reap no orphans."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -4,8 +4,6 @@ A process claims a block of ports by binding an abstract unix socket that is nam
 network namespace, as a port does, holds against all users, and ends with the process.
 """
 
-from __future__ import annotations
-
 import collections
 import itertools
 import random

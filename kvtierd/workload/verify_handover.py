@@ -1,7 +1,5 @@
 """Proves that KV passes from a prefill engine to a decode engine, for a request through the gateway."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """Selects the runtime dependencies from the lock file, which also lists development tools."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import re
 from collections.abc import Iterable

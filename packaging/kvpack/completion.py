@@ -1,7 +1,5 @@
 """Generates bash and zsh completion scripts. They run kvtierctl only for the names of units, engines and nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvpack import verbs

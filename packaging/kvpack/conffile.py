@@ -1,7 +1,5 @@
 """Generates the packaged settings file: valid as installed, with every key documented."""
 
-from __future__ import annotations
-
 import textwrap
 
 from kvpack.settings_schema import SettingDoc, SettingsTableDoc, describe_tables

@@ -1,7 +1,5 @@
 """Stages the non-Python files of the packages: units, man pages, completion, documentation and settings."""
 
-from __future__ import annotations
-
 import datetime
 import re
 from pathlib import Path

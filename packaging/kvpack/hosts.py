@@ -1,7 +1,5 @@
 """Says on which systems the result of a build will install."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Makes sure that every wheel is passed on with its licence texts."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import zipfile

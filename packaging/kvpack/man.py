@@ -1,7 +1,5 @@
 """Generates kvtierd(8), kvtierctl(1) and kvtierd.toml(5) from the argument parsers and the settings model."""
 
-from __future__ import annotations
-
 import argparse
 
 from kvpack import verbs

@@ -4,8 +4,6 @@ The pages of docs/ lie at the top, where alerts and man pages look for them. All
 manual's index becomes index.md, because the project's README has its name.
 """
 
-from __future__ import annotations
-
 import os.path
 import re
 from pathlib import Path

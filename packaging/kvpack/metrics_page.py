@@ -1,7 +1,5 @@
 """Generates docs/metrics.md from the exporter's table of metrics and from the alert rules."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Generates nfpm's configuration and runs it to build one .deb or .rpm."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import inspect

@@ -1,7 +1,5 @@
 """Adds to the packages what a release for hosts without internet needs: wheels, documents and checksums."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib.metadata
 import shutil

@@ -1,7 +1,5 @@
 """Stages conda-forge's Pythons, so that the packages need none of the host's. As a program, it renews the pins."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

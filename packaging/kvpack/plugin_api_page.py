@@ -1,7 +1,5 @@
 """Generates docs/plugin-api.md from the signatures and docstrings of the plugin API and of its testing kit."""
 
-from __future__ import annotations
-
 import ast
 import dataclasses
 import inspect

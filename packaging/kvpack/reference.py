@@ -1,7 +1,5 @@
 """Generates docs/kvtierctl.md from the same description of the verbs as kvtierctl(1)."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Writes man pages in roff, using only the man(7) macros that groff and mandoc share."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Sequence

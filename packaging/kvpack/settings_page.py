@@ -1,7 +1,5 @@
 """Generates docs/settings.md from the settings model."""
 
-from __future__ import annotations
-
 from kvpack.settings_schema import SettingDoc, describe_tables
 
 # The page begins with these: table -> keys.

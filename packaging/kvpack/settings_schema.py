@@ -1,7 +1,5 @@
 """Extracts tables and settings from the settings model, for the man page and the default settings file."""
 
-from __future__ import annotations
-
 import dataclasses
 import types
 import typing

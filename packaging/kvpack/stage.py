@@ -1,7 +1,5 @@
 """Stages a package's Python environment, or what it adds to one, under a root directory."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import shutil

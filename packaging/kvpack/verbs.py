@@ -1,7 +1,5 @@
 """Extracts kvtierctl's commands, options and help texts from its typer application."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import functools

@@ -1,7 +1,5 @@
 """Downloads hash-pinned wheels for the target platform and builds the project's own."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -6,8 +6,6 @@ It installs the newest version on the package index, and those that are named, a
 them. Other words are passed over, so that it takes the words of ``versions.py``. Exit status: 0 they hold; 1 they do not.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -9,8 +9,6 @@ the environment of plugins/kvtierd-vllm/engine-env, with stand-ins for libraries
 changed since the version before is printed, and what a launch of kvtierd would meet.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

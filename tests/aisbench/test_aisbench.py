@@ -3,8 +3,6 @@
 ``make test-aisbench`` installs AISBench into a cache outside the checkout; ``AISBENCH`` names another one.
 """
 
-from __future__ import annotations
-
 import csv
 import json
 import os

@@ -1,7 +1,5 @@
 """Runs the stages of a level, or the named ones, and ends with one table. Exits 1 if a stage has failed."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

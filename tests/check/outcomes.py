@@ -1,7 +1,5 @@
 """The file in which pytest tells the runner how each test ended: one line of JSON for each outcome."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Pytest hooks that mark tests by suite, select those of one stage, and record outcomes for the table."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Marks the tests that only some processors can run. A check lists them, where any other skip fails it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Judges a stage's run, and renders the table that ends a check."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path

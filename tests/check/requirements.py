@@ -1,7 +1,5 @@
 """What a stage needs of the machine, and the advice when that is missing."""
 
-from __future__ import annotations
-
 import ctypes.util
 import os
 import shutil

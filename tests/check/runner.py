@@ -1,7 +1,5 @@
 """Runs stages, each within its deadline. A failed stage does not stop the next."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Shares some minutes out among the searches, and ends with one table. Exits 1 if a search has found something."""
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

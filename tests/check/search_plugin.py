@@ -1,7 +1,5 @@
 """Pytest hooks for ``make search``: they run the tests that are marked ``search``, in a seeded order, for some time."""
 
-from __future__ import annotations
-
 import random
 import time
 

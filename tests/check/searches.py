@@ -4,8 +4,6 @@ A search draws fresh seeds, takes rules out, or repeats a fault, for as long as 
 today and fail tomorrow on the same commit.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tests.check.requirements import Requirement

@@ -1,7 +1,5 @@
 """The stages of ``.ci/run``, ``make check`` and ``make check-release``, in the order in which they run."""
 
-from __future__ import annotations
-
 import enum
 import shlex
 import sys

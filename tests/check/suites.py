@@ -1,7 +1,5 @@
 """Says to which suite a test belongs: to that of its marker, or else to that of its path."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 SUITE_MARKERS = ("unit", "main_path", "slow", "simulation", "e2e", "cluster", "workload", "conf")

@@ -1,7 +1,5 @@
 """The tests of whole clusters. At the end they print what each fault cost."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One line a fault, printed when the tests have ended."""
 
-from __future__ import annotations
-
 import dataclasses
 
 

@@ -1,7 +1,5 @@
 """A fault and its account: everything that has to hold after every one of them, asserted in one place."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Settings and traffic that make the policy act."""
 
-from __future__ import annotations
-
 import random
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Without an endpoint: a provider that kvtierd does not start, and one that starts while a client is cut off."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

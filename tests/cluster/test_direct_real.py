@@ -3,8 +3,6 @@
 Without the host alias, since a test does not write to /etc/hosts: the reference engine follows its file (``follows_conf``).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

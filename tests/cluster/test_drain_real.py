@@ -1,7 +1,5 @@
 """Stalls and planned actions between a lookup and its loads, with real daemons, MemCache and raw clients."""
 
-from __future__ import annotations
-
 import collections
 import concurrent.futures
 import os

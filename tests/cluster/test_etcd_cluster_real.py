@@ -4,8 +4,6 @@ Every version of etcd that ``etcd_lab`` finds could run this; one is enough, sin
 the coordinator, and ``tests/etcd`` runs it over each.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The commands of examples/laptop-cluster/README.md, as they are written there."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -3,8 +3,6 @@
 The tests share a cluster: each begins when everything is well again, and brings back what it has taken down.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

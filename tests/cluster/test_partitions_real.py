@@ -1,7 +1,5 @@
 """Real daemons in network namespaces that lose sight of each other. Root; each is skipped with a reason otherwise."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The loop closed on the real thing: a pool that is too small grows by a holder, hits rise, and it gives memory back."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import signal

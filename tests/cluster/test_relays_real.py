@@ -1,7 +1,5 @@
 """Faults of the master's endpoint and its relay processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """An engine one of whose clients does not come back after a change of master is drained and started anew, no other one."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

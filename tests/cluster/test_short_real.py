@@ -1,7 +1,5 @@
 """What every run of the tests looks at: three real daemons elect a master, which loses its MetaService, then its host."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterator

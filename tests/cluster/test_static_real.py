@@ -1,7 +1,5 @@
 """Two hosts with a named master, and an observer of an election: the ways that need an operator, or no vote."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.cluster.faults import FaultRun, lose_the_masters_host

@@ -1,7 +1,5 @@
 """The options of kvtierctl's verbs and of kvtierd."""
 
-from __future__ import annotations
-
 import argparse
 import enum
 import importlib.metadata

@@ -4,8 +4,6 @@ A surface is made of mappings (of names), lists (of words: each may stay, more m
 not there is ``None``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """A fake control service that answers every RPC with all fields of the reply filled in."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """kvtierd's gRPC services as their descriptors have them: methods, fields with numbers and types, enums."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The fields of a JSON document: a path for each, with the types that were seen there."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Words that scripts and other programs match: error codes, environment variables, entry points, pytest's options."""
 
-from __future__ import annotations
-
 import ast
 import importlib.metadata
 import re

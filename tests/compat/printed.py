@@ -1,7 +1,5 @@
 """The JSON that kvtierctl's verbs print: each is run, on recorded hosts and against a daemon that answers everything."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

@@ -1,7 +1,5 @@
 """What plugins import: the modules that docs/plugin*.md name, by what can be had from each of them."""
 
-from __future__ import annotations
-
 import dis
 import enum
 import importlib

@@ -3,8 +3,6 @@
 ``python -m tests.compat.record`` prints the part that the user docs show, as the record of a release. See README.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import tempfile

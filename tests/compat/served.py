@@ -1,7 +1,5 @@
 """What kvtierd's exporter and the reference engine serve over HTTP: routes, metrics, the fields of /status.json."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

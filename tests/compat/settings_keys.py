@@ -3,8 +3,6 @@
 A key with several names (pydantic's ``AliasChoices``) counts under each.
 """
 
-from __future__ import annotations
-
 import typing
 from collections.abc import Iterator
 from typing import Any

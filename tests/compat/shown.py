@@ -1,7 +1,5 @@
 """Cuts a surface down to the names that the user docs show. Only those are promised."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

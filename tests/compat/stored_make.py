@@ -15,8 +15,6 @@ root or systemd makes real, and ``kept/`` an inventory. ``units.zip`` is that kv
 outlive an upgrade, shims and endpoints. Words between @ stand for what differs from machine to machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

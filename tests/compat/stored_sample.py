@@ -11,8 +11,6 @@ npu-smi and interpreter exit with 1.
 The settings inside ``good-settings.json`` are in base64, and keep the paths and ports of the sample.
 """
 
-from __future__ import annotations
-
 import re
 import sqlite3
 import sys

@@ -1,7 +1,5 @@
 """What counts as a break and what does not, on Python signatures, command lines and settings as they are written."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Literal
 

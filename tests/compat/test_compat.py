@@ -1,7 +1,5 @@
 """What the user docs of the previous release show keeps working."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

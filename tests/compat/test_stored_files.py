@@ -1,7 +1,5 @@
 """What an earlier release stored, file by file, where no daemon is needed to read it: every value comes back."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Iterator

@@ -1,8 +1,6 @@
 """Today's daemon over a node that an earlier release left in the middle of its work: it knows everything, and takes over
 what runs. The units that may still run after an upgrade do so under that release's own shims."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Types, defaults and signatures of Python names as plain words that do not depend on where a name is defined."""
 
-from __future__ import annotations
-
 import collections.abc
 import enum
 import functools

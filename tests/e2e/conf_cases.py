@@ -1,7 +1,5 @@
 """The table of test_conf_real.py: files, what the operator meant, what the checker and the real MemCache say."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from typing import Any

@@ -4,8 +4,6 @@ Addresses are loopback with the ports of conf_cases.py. Keys that reach beyond t
 disks, the log directory) are left alone.
 """
 
-from __future__ import annotations
-
 import json
 
 from hypothesis import HealthCheck, Phase, given, seed, settings

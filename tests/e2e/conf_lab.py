@@ -1,7 +1,5 @@
 """Runs conf_oracle.py and compares its verdicts with the checker's."""
 
-from __future__ import annotations
-
 import json
 import re
 import select

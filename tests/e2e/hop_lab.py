@@ -4,8 +4,6 @@ The pool's memory is shared memory and does not pass the network: as on RDMA, wh
 MetaService. Certificates come from ``endpoint_lab`` of the unit tests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """An endpoint process in front of a real MetaService."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """A reference engine on a real pool, without a daemon."""
 
-from __future__ import annotations
-
 import json
 import urllib.error
 import urllib.request

@@ -1,7 +1,5 @@
 """kvtierctl bench on the reference engine over the real pool: hit rates by counters, and what a hit saves."""
 
-from __future__ import annotations
-
 import json
 import random
 import signal

@@ -1,7 +1,5 @@
 """A real daemon judges the real pool: one that pays, and one whose slow MetaService harms."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -5,8 +5,6 @@ meant; what the checker passes, the real one takes as it was meant. Where the ch
 case or conf_lab.STRICTER says why. Run by ``make test-conf``; RECORD=1 renews what test_conf_recorded.py replays.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

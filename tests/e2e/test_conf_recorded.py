@@ -1,7 +1,5 @@
 """Replays the real MemCache's verdicts on conf files (``make test-conf RECORD=1``), and asks a few again."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """One host's rarer faults, end to end: hung parts, bad settings, a lost plan and a second daemon."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """One host's main paths, end to end: the real daemon, MetaService, pool and reference engine."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """kvtierctl ssd and the refusal of disks, on loop devices in a private /dev."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -4,8 +4,6 @@ Each test measures the longest time a call took. Without the endpoint a call in 
 away blocks for 60 s.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import time

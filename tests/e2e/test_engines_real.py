@@ -1,7 +1,5 @@
 """The life of engines on the real tier: proved by a token, drained, restarted one by one, gone without a trace."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

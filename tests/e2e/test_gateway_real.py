@@ -1,7 +1,5 @@
 """The short form of tests/gateway/test_replacements.py: one node, two engines, the real gateway."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

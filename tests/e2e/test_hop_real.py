@@ -4,8 +4,6 @@ The promise: whatever happens between the nodes, no call blocks for longer than 
 were not written under its key.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """One host in trouble: a taken port, missing tools, a full disk, an interrupted demo, a kill under load."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,7 +1,5 @@
 """Hugepages on the kernel that runs the tests: a few pages, given back exactly."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import subprocess

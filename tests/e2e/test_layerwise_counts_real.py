@@ -1,7 +1,5 @@
 """The real client makes the calls of vLLM Ascend's layer-wise connector; the endpoint and the curve count them."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The real MetaService: how it starts, fails to start, and what its health is worth."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import time

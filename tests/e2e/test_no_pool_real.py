@@ -1,7 +1,5 @@
 """A real daemon on a node without [pool], with the plugin that `kvtierctl plugin new` writes and the reference engine."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The observer on a real MetaService under eviction: what it says, over restarts, a hang, and its log's rotation."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Who may command a real daemon: operators, and no process of a unit, whatever its user and group."""
 
-from __future__ import annotations
-
 import json
 import os
 import pwd

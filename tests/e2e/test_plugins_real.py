@@ -1,7 +1,5 @@
 """Plugins that raise, hang or lie, in a real daemon: each costs its own engine, and is named in status and events."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """The same writes and reads against real MemCache ranks of different sizes and against the policy simulation's pool."""
 
-from __future__ import annotations
-
 import random
 
 import psutil

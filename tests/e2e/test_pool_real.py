@@ -1,7 +1,5 @@
 """The real pool: capacity, joining, leaving, purging, dying."""
 
-from __future__ import annotations
-
 import ctypes
 import re
 import signal

@@ -1,7 +1,5 @@
 """A new pool holder takes the rank of one whose end the MetaService has not reported to the other clients."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

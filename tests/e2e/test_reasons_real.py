@@ -1,7 +1,5 @@
 """Starts that cannot succeed, and units that run with older settings, under a real daemon."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

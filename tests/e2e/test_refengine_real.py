@@ -1,7 +1,5 @@
 """The reference engine on the real pool: what it saves comes back, what is wrong is noticed, what dies is survived."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import signal
 import time

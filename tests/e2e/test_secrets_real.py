@@ -1,7 +1,5 @@
 """A real node whose settings, environment and engine hold secrets: none is shown, and none leaves it in a bundle."""
 
-from __future__ import annotations
-
 import json
 import sys
 import tarfile

@@ -1,7 +1,5 @@
 """The shim itself: what goes beyond what every backend must do (``test_unit_backends``)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

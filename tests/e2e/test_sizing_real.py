@@ -1,7 +1,5 @@
 """The hit rates that ``kvtierctl size --trace`` computes, against those of the real pool at three sizes."""
 
-from __future__ import annotations
-
 import json
 import random
 import urllib.request

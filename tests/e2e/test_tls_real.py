@@ -1,7 +1,5 @@
 """MemCache's own TLS on the real MetaService: kvtierd's files and keys, its health probe, and who is refused."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

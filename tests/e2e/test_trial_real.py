@@ -1,7 +1,5 @@
 """``kvtierctl trial`` with the real MemCache over the emulated driver."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 The systemd backend needs a systemd as process 1: ``make test-systemd`` boots one and runs these tests inside.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """kvtierctl verify against the reference engine over the real MetaService and pool."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

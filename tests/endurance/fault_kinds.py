@@ -1,7 +1,5 @@
 """The faults. Each returns when it has had its effect; the run then repairs cables and daemons, and waits for health."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import random

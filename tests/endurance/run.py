@@ -1,7 +1,5 @@
 """A simulated week in an hour; README.md beside this file says what it does and what must hold."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """One reading of every process and file of the cluster."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import os

@@ -5,8 +5,6 @@ and would look like growth later, are done at the start: loading the curve's and
 of Python's table of interned strings, which pathlib's short-lived entries bring about.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Any

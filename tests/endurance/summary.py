@@ -1,7 +1,5 @@
 """Judges the folder of a run and prints its tables: ``python tests/endurance/summary.py FOLDER``."""
 
-from __future__ import annotations
-
 import collections
 import json
 import re

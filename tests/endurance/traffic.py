@@ -1,7 +1,5 @@
 """What the cluster serves all week: requests, which are never retried, and an operator's monitoring."""
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import http.client

@@ -1,7 +1,5 @@
 """What counts as flat, and which request may fail. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections.abc import Iterable, Sequence

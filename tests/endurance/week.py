@@ -1,7 +1,5 @@
 """The simulated week: its load, and the order of its faults. Pure."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import random

@@ -1,7 +1,5 @@
 """The cluster of the endurance test: three nodes in network namespaces, with TLS, gateways and a fast wall clock."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

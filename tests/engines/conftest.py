@@ -1,7 +1,5 @@
 """The tests of real engines. At the end they print what each fault cost each connector."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

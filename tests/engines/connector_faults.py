@@ -1,7 +1,5 @@
 """Faults of the pool and planned actions on it, and what they cost each connector."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import dataclasses

@@ -10,8 +10,6 @@ To keep such a node running until Ctrl-C or SIGTERM:
         [--ranks 2] [--data-ranks 2]
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Clients that keep the engines of a lab storing and loading, and what became of their requests."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import threading

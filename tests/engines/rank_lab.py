@@ -3,8 +3,6 @@
 vLLM gets a model with experts, since only then can each rank have a port.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from kvtierd.base.http import fetch_text

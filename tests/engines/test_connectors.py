@@ -1,7 +1,5 @@
 """Upstream's connectors on one node with a pool holder: right answers, ``verify``, and faults of the pool."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

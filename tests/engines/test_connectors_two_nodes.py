@@ -1,7 +1,5 @@
 """Upstream's connectors on two nodes, set up as on A2 (memory in the engines, device_rdma), with several models."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 Each rank has its own scheduler and L1 behind one port. The last test stops the engines.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Real engines that embed or rerank, under the real daemon and behind the real gateway, on a node that has a pool."""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 

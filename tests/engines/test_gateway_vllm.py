@@ -1,7 +1,5 @@
 """Two real vLLMs on the CPU behind the gateway: no request fails while they, the daemon and the gateway are replaced."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What clients get on each API from vLLM's prefill and decode behind the gateway, also when decode's L1 is full."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

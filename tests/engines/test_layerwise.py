@@ -1,7 +1,5 @@
 """vllm-ascend with ``use_layerwise``: ``verify`` proves it, its loads are counted, and it bears a refused save."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

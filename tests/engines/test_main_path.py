@@ -3,8 +3,6 @@
 Every answer is compared with what transformers computes. The other files of this directory are for a release.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import uuid

@@ -3,8 +3,6 @@
 The vLLM comes from a launcher's script, by the manual's recipe. The last tests restart it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -4,8 +4,6 @@ The tests share one engine and run in the file's order: the last one stops it. A
 ``sglang-cpu``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import getpass

@@ -3,8 +3,6 @@
 Each rank stores and loads its own half of a block, so a load can fail on one rank and succeed on the other.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -3,8 +3,6 @@
 A start of vLLM takes most of a minute, so the tests share one engine and run in the order of this file.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

@@ -1,7 +1,5 @@
 """The real vLLM with a data-parallel rank on each of two nodes: whichever part is lost, the engine comes back whole."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

@@ -1,7 +1,5 @@
 """Searches for an order of faults that breaks the pool's promises. See README.md."""
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Carries out the steps of an episode."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """What must hold under any order of faults."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import time

@@ -1,7 +1,5 @@
 """The running set-up: nodes and clients, which are started again when they end, as systemd would do."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

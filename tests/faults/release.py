@@ -1,7 +1,5 @@
 """Lets the nodes run the product of a commit instead of the checkout's."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import sys

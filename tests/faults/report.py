@@ -1,7 +1,5 @@
 """What the search prints."""
 
-from __future__ import annotations
-
 import collections
 import textwrap
 

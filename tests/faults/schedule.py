@@ -1,7 +1,5 @@
 """What one run does: a set-up, and episodes of faults. A schedule is drawn from a seed, and has a short text form."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 import re

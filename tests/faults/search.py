@@ -1,7 +1,5 @@
 """Runs one schedule on real nodes."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import shutil

@@ -1,7 +1,5 @@
 """Computes which share of a client's saves and loads has worked, from the counts in its reports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 MIN_SHARE = 0.9

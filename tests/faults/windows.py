@@ -3,8 +3,6 @@
 Each function is called just after the fault that begins the recovery. It returns a probe of whether the window is open now.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 

@@ -1,7 +1,5 @@
 """The long tests of the gateway. What they pass to ``record_property`` is printed as one table."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

@@ -10,8 +10,6 @@ Without a stream it hands KV over as vllm-ascend's MooncakeConnectorV1 does: onl
 ends at its length limit. A prompt that comes with the result of that counts as received, any other as computed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

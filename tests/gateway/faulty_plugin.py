@@ -1,7 +1,5 @@
 """The plugin that starts faulty_engine.py, and a node with many such engines."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from pathlib import Path

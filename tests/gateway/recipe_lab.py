@@ -1,7 +1,5 @@
 """Hosts on which the blocks of docs/recipes.md are run, as the page has them."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """examples/ansible/cluster.yml with the real ansible-core, on real daemons with loopback addresses."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

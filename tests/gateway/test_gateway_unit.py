@@ -1,7 +1,5 @@
 """The gateway as a unit of a real daemon: restarts and faults."""
 
-from __future__ import annotations
-
 import json
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The real gateway as the driver launches it, without a daemon."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import json

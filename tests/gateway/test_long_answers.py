@@ -1,7 +1,5 @@
 """Answers that outlast the short drain: a planned restart waits for them while another engine serves."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

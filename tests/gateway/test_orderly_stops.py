@@ -1,7 +1,5 @@
 """Every orderly stop of an engine passes through the real gateway without a failed request."""
 
-from __future__ import annotations
-
 import json
 import signal
 import time

@@ -1,7 +1,5 @@
 """Three real nodes behind one gateway: no request fails while every part is replaced in turn."""
 
-from __future__ import annotations
-
 import itertools
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """examples/ansible/rollout.yml and rollback.yml with the real ansible-core. test_recipes.py runs them behind a gateway."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

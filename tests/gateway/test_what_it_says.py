@@ -1,7 +1,5 @@
 """What kvtierctl says about a real node, healthy and in trouble. The manual's samples come from here."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

@@ -1,7 +1,5 @@
 """What clients see through the gateway when an engine misbehaves, the list changes, or they are many."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

@@ -6,8 +6,6 @@ DIRECTORY/run COMMAND runs a command inside, and DIRECTORY/update installs the c
 settings are written, and the daemon is not started. SIGTERM or Ctrl-C ends it and leaves nothing.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Fixtures: this version's packages, and test hosts with them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path

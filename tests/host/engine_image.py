@@ -1,7 +1,5 @@
 """The files of a container image that is shaped like vLLM Ascend's official one, and the stand-ins' libraries."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import platform

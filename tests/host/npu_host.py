@@ -3,8 +3,6 @@
 ``by_hand.py`` keeps one up for trying things.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

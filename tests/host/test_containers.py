@@ -1,7 +1,5 @@
 """Units in the containers of a real docker and podman."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

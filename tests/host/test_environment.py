@@ -1,7 +1,5 @@
 """What units find in a real container and on the host: CANN's environment, a home, and answers that outlast dockerd."""
 
-from __future__ import annotations
-
 import json
 import tarfile
 

@@ -1,7 +1,5 @@
 """docs/quickstart.md, command by command, from a fresh host to a hit from the pool; and again after a reboot."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

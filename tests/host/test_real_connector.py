@@ -1,7 +1,5 @@
 """vllm-ascend's own connector in the real vLLM, in a real container, over the emulated driver."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Plants a different secret or prompt wherever an operator can put one, and looks for them as a stranger would."""
 
-from __future__ import annotations
-
 import json
 import re
 import secrets

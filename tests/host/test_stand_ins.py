@@ -1,7 +1,5 @@
 """The test host says no where a real one does, and the last release before it existed fails on it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.host.engine_image import IMAGE, PYTHON

@@ -1,7 +1,5 @@
 """``kvtierctl trial`` with real containers and systemd: the mistakes of a first day, and the guards of a live host."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """From the previous release's .deb to this one, with MetaService and engine in containers."""
 
-from __future__ import annotations
-
 from kvtierd import __version__
 from tests.host.engine_image import PYTHON
 from tests.host.npu_host import META, MODEL, POOL, engine

@@ -1,7 +1,5 @@
 """The engine's image as upstream's sources describe it: with pip, MemCache 1.2.0, and a torch that needs the driver."""
 
-from __future__ import annotations
-
 import platform
 import shutil
 import subprocess

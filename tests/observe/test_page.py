@@ -1,7 +1,5 @@
 """The status page in a headless Chromium."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """The exporter, alerts and dashboards against the real Prometheus and promtool (Debian's package ``prometheus``)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Finds the built packages, and the tools that check them."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

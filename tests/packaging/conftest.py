@@ -1,7 +1,5 @@
 """Fixtures: the packages, and a small Debian to install them into."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

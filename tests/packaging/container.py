@@ -5,8 +5,6 @@ documentation says that its seccomp profile refuses (the profile itself is a lis
 and a network other than a loopback interface.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

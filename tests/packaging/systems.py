@@ -1,7 +1,5 @@
 """Guests that have no Python, and what the demo and import must show in a guest."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import tomllib

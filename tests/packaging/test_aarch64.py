@@ -1,7 +1,5 @@
 """The arm64 packages on an emulated aarch64 machine with Debian's kernel. Run by ``make test-aarch64``."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The files that the build makes: which, what is in them, and that they are the same each time."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

@@ -1,7 +1,5 @@
 """kvtierd in a container without systemd, started by the command in docs/containers.md."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import shlex

@@ -1,7 +1,5 @@
 """The .deb in a small Debian: the install section of the documentation, word for word, and what scripts do."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

@@ -1,7 +1,5 @@
 """Every distribution in the built packages has its licence text."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

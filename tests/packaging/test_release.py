@@ -1,7 +1,5 @@
 """What make release builds, in a guest without a network: the manual's commands for such a host."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

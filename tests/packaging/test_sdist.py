@@ -1,7 +1,5 @@
 """The source distribution: built, installed with pip, and completed by the command that kvtierctl prints."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Signed packages, with a key made for the test."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The packages with their own Python, on systems that have none: install, demo, removal."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

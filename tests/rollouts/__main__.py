@@ -1,7 +1,5 @@
 """The simulation's command line. It exits with 1 if a run has broken an invariant."""
 
-from __future__ import annotations
-
 import argparse
 import collections
 import itertools

@@ -4,8 +4,6 @@ It knows none of the product's rules. The operator types a plain ``apply`` on ea
 ``status`` says.
 """
 
-from __future__ import annotations
-
 import random
 import re
 

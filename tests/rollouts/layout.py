@@ -1,7 +1,5 @@
 """Which hosts and engines a run has, and the settings file of each host."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """``python -m tests.rollouts --mutants``: takes each rule out of the source, and runs a transcript that must notice."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import textwrap

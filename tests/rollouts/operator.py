@@ -1,7 +1,5 @@
 """The operator: edits files, calls the daemons' verbs, and tells the judge what was asked for."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

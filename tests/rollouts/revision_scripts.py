@@ -1,7 +1,5 @@
 """Draws scripts in which the settings change by revisions."""
 
-from __future__ import annotations
-
 import random
 
 from tests.rollouts.layout import Layout

@@ -1,7 +1,5 @@
 """The further steps of a layout with ``revisions``."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import shutil

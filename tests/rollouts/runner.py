@@ -1,7 +1,5 @@
 """Runs each script in a process of its own, and shrinks one that fails."""
 
-from __future__ import annotations
-
 import dataclasses
 import gc
 import itertools

@@ -1,7 +1,5 @@
 """One run: the first start, the script, the end of all faults, and a last good change."""
 
-from __future__ import annotations
-
 import asyncio
 from string import ascii_lowercase
 

@@ -1,7 +1,5 @@
 """Reads, writes and draws scripts."""
 
-from __future__ import annotations
-
 import dataclasses
 import random
 

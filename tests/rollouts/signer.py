@@ -1,7 +1,5 @@
 """An operator in the CA's directory: does what ``apply --cluster`` and ``rollback --cluster`` do, in virtual time."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvtierd.cli.revisions.change import refuse_minority

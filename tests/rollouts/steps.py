@@ -1,7 +1,5 @@
 """The steps of a script. Each public method is one, and gets the step's words."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import json

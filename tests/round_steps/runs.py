@@ -1,7 +1,5 @@
 """Runs a test on a copy of the daemon, whole or without one step of its round, and judges the pair."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import tempfile

@@ -1,7 +1,5 @@
 """The steps of the daemon's round, the test that notices the loss of each, and how one is taken out."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 TABLE = Path("kvtierd/daemon/components.py")

@@ -4,8 +4,6 @@ A simulation that does not notice that a rule is missing proves nothing about th
 masters, a used epoch or a cluster that is stuck within ``MAX_ELECTIONS``.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """``python -m tests.sim.run``: a million elections on all cores, and one line about them."""
 
-from __future__ import annotations
-
 import argparse
 import itertools
 import multiprocessing

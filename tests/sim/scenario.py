@@ -1,7 +1,5 @@
 """One run: a cluster drawn from a seed, faults for as long as it takes to see so many elections, and the counts."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 from collections.abc import Callable

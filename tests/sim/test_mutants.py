@@ -1,7 +1,5 @@
 """A rule that can be taken out without the simulation noticing is a rule that nothing tests."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.mutants import MUTANTS, hunt

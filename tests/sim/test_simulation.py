@@ -1,7 +1,5 @@
 """The short form of ``python -m tests.sim.run``: more than 20,000 elections, split so that workers can share them."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -5,8 +5,6 @@ whether a voter answers come from the simulated world. The operator takes short 
 refuse them or stay safe, and does as told when it refuses.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import re

@@ -4,8 +4,6 @@ Event-driven over a heap; everything random comes from one seed. The oracle sees
 MetaServices that accept at once, or an epoch that is not later than all before it, is a violation.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

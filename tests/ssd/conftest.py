@@ -1,7 +1,5 @@
 """The long tests of the SSD tier. What they pass to ``record_property`` is printed as one table."""
 
-from __future__ import annotations
-
 import pytest
 
 

@@ -1,7 +1,5 @@
 """A node that remembers what is done to it, and a record of actions in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import itertools

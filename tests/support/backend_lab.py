@@ -1,7 +1,5 @@
 """What the tests of unit backends share: units that are Python text, and waiting for what becomes of them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

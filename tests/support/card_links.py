@@ -1,7 +1,5 @@
 """Takes the link of an emulated card down and up again. ``set_card_link`` says what that does on each protocol."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -3,8 +3,6 @@
 On loopback addresses (``Cluster``) they need no root; in network namespaces (``hosts``) they can be cut off as well.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

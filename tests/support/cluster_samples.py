@@ -1,7 +1,5 @@
 """A healthy cluster of three nodes as the product's own code prints it, for the manual and for tests. No daemon runs."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """A small Debian in a directory, entered like a container: no mount and no process outlives a call."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Asks a real node as a user does: a completion, the units, a verb."""
 
-from __future__ import annotations
-
 import asyncio
 
 import psutil

@@ -1,7 +1,5 @@
 """The real door as the plan launches it, without a daemon."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Changes the release that an emulated driver reports."""
 
-from __future__ import annotations
-
 from kvtierd.emulator.build import EmulatedDriver
 
 

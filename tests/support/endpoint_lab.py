@@ -1,7 +1,5 @@
 """What the tests of the endpoint share: a fake MetaService, scripted clients, certificates, clusters of endpoints."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime

@@ -1,7 +1,5 @@
 """The cached environments of the real engines, and the generated models that they serve."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Keeps the logs of a failed test's nodes in .cache/failures/TEST/NODE."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """A kernel's hugepage files in a directory, whose writes clamp as the real ones do."""
 
-from __future__ import annotations
-
 import errno
 from pathlib import Path
 

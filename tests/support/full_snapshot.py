@@ -1,7 +1,5 @@
 """A state with everything in it: what every metric, dashboard and page must be able to show."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from kvtierd.base.events import Event

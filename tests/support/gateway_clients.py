@@ -1,7 +1,5 @@
 """Clients of a gateway. They never retry, and an answer counts only if it is complete."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import errno

@@ -1,7 +1,5 @@
 """A real daemon with the gateway in front of its engines."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import psutil

@@ -6,8 +6,6 @@ checkout and the interpreter are mounted read-only. Nothing is left behind: no p
 guest shares the host's kernel, so its /proc/sys stays read-only, and /sys but for what ``OPEN_HUGEPAGES`` opens.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

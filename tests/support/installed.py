@@ -1,7 +1,5 @@
 """A booted guest with kvtierd's packages on it."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """A booted guest that installs kvtierd's packages with dnf."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -10,8 +10,6 @@ Nothing of the machine's own network is touched. Host ``n`` (from 1) has 10.77.0
 Call ``why_not()`` first: it says why there can be no lab here, as the reason of a skip.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import itertools

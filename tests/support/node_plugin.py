@@ -1,7 +1,5 @@
 """Pytest hooks for real nodes: a failure keeps their logs, no node outlives the session, and none changes the firewall."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 
 import pytest

@@ -10,8 +10,6 @@ which are a pool of 64 MiB and the reference engine ``ref``::
 Engines and the gateway get free ports. ``cluster_lab.Cluster`` joins such nodes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import os

@@ -1,7 +1,5 @@
 """Packages for the guest: this checkout's, the released ones, and one whose settings file differs."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """What the planner's tests share: recorded hosts, settings, and a driver that says what a test wants."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kvtierd.plan.engine import EngineLaunch, EngineObservation, HttpCall

@@ -1,7 +1,5 @@
 """A /dev whose only block devices are loop devices over the test's own sparse files."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import fcntl

@@ -15,8 +15,6 @@ Use it through the fixture ``real_tier``::
 Everything ends by process id at teardown, also what a test has forgotten or broken.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

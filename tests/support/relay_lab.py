@@ -1,7 +1,5 @@
 """The real gateway as the driver launches it, without a daemon. The worker is a mock whose streams the test can hold."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

@@ -1,7 +1,5 @@
 """Switchovers under the load of raw MemCache clients, which check every value that they read."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import shutil

@@ -4,8 +4,6 @@ A MetaService *accepts* when it answers MemCache's handshake on its own port, pa
 do so at the same moment are what fencing must prevent.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import itertools

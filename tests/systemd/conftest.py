@@ -1,7 +1,5 @@
 """Fixtures: this version's packages and a higher one's."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

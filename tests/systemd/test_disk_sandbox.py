@@ -3,8 +3,6 @@
 The guest enforces capabilities, mounts and system call filters, but not DevicePolicy.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

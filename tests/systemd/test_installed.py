@@ -4,8 +4,6 @@ Through all of it one client streams completions; none may fail, and MetaService
 processes. It is installed and started by the commands in README.md, with the reference engine added.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -1,7 +1,5 @@
 """A gateway under a real systemd: upgraded from 0.7.0's packages under load, by apt and by dnf, then removed."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

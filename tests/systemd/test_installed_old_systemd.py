@@ -1,7 +1,5 @@
 """The .deb with its own Python under Debian 11's systemd 247, which lacks properties that newer ones have."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

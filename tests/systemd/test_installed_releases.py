@@ -1,7 +1,5 @@
 """From the previous release's .deb to this one and back, under load; and the refusal of the release before."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

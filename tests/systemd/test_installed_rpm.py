@@ -3,8 +3,6 @@
 The guest is a Debian, whose packages rpm knows nothing of: an empty package stands for what kvtierd's ask of a distribution.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

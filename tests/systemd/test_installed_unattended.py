@@ -1,7 +1,5 @@
 """From the released .deb to this one and on to the purge, with apt-get and nobody to answer a question."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

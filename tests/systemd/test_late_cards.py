@@ -3,8 +3,6 @@
 npu-smi is a stand-in. MetaService and pool holder are real, on the emulated driver, which kvtierd does not know.
 """
 
-from __future__ import annotations
-
 import json
 import platform
 import sys

@@ -1,7 +1,5 @@
 """The machine is rebooted: enabled, everything comes back in order, hugepages first; disabled, nothing does."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

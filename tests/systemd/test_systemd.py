@@ -1,7 +1,5 @@
 """Boots a real systemd and runs tests inside it, each file on a guest of its own; prints what was proved."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import xml.etree.ElementTree as ET

@@ -1,7 +1,5 @@
 """The guide for plugin authors names every hook, optional member and option, and nothing that is gone."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from pathlib import Path

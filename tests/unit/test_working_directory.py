@@ -1,7 +1,5 @@
 """No interpreter that kvtierd starts imports from its working directory or from a unit's home."""
 
-from __future__ import annotations
-
 import ast
 import os
 import subprocess

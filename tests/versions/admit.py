@@ -3,8 +3,6 @@
 The candidate gets the name of a release that is admitted already, so that the daemons turn the gate on for it.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

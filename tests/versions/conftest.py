@@ -1,7 +1,5 @@
 """The tests of every MemCache release. Their outcomes are printed as one table."""
 
-from __future__ import annotations
-
 import pytest
 
 

@@ -1,7 +1,5 @@
 """The real daemon, endpoint and reference engine on the real wheels of each MemCache release."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

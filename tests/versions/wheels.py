@@ -1,7 +1,5 @@
 """Installs the MemCache releases that are tested into the user's cache directory. Run by ``make test-memcache-versions``."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

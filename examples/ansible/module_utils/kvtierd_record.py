@@ -4,8 +4,6 @@ kvtierd's own history is not enough: it switches no links, keeps only the last f
 which hosts a rollout has reached.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

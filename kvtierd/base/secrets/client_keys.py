@@ -4,8 +4,6 @@ Each line is ``KEY`` or ``NAME: KEY``, and then perhaps ``batch``, ``cache=NAME`
 a comment.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import hashlib

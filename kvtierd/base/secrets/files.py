@@ -3,8 +3,6 @@
 Imports little on purpose: the shim of a unit reads them too.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 

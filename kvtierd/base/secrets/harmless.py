@@ -4,8 +4,6 @@ A value is harmless by its form alone, such as a boolean or a small number, or b
 Names are compared as in ``kvtierd.base.secrets.rules``: ``HCCL_SOCKET_IFNAME`` is ``hccl-socket-ifname``.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import json

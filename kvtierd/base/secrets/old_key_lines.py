@@ -1,7 +1,5 @@
 """Finds the lines of the gateway's key file that an upgrade must not turn into keys."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from pathlib import Path

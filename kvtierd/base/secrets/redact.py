@@ -4,8 +4,6 @@
 too much.
 """
 
-from __future__ import annotations
-
 import functools
 import itertools
 import json

@@ -8,8 +8,6 @@ Names are compared as lower-case words with ``-`` between them, and only their e
 """
 # ruff: noqa: S105 - names of secrets, and none itself
 
-from __future__ import annotations
-
 import functools
 import re
 from typing import Final

@@ -5,8 +5,6 @@ the next name. After an option (``--api-key KEY [KEY ...]``) or a name at the st
 are masked too, up to the next option.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """kvtierctl apply --cluster and rollback --cluster: preview on all hosts, sign, hand over, and wait."""
 
-from __future__ import annotations
-
 import dataclasses
 import secrets
 import socket

@@ -1,7 +1,5 @@
 """Calls the nodes of a cluster from the CA's directory, on a machine that need not be one of them."""
 
-from __future__ import annotations
-
 import contextlib
 import statistics
 from collections.abc import Collection

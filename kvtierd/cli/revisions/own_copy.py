@@ -1,7 +1,5 @@
 """The operator's copy of the cluster's settings, and the revision that it comes from."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 from pathlib import Path

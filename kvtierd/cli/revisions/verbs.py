@@ -1,7 +1,5 @@
 """kvtierctl history and kvtierctl revisions."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated

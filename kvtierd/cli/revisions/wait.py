@@ -1,7 +1,5 @@
 """Follows a revision through any node that answers, until the hosts have their verdicts. It decides nothing for them."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import time

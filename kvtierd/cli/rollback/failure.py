@@ -1,7 +1,5 @@
 """Makes the error of a failed rollback say which settings are in force, whichever step has failed."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Final
 

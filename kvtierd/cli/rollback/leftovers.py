@@ -1,7 +1,5 @@
 """Names what has changed outside the settings files, which a rollback cannot take back."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import threading

@@ -1,7 +1,5 @@
 """Identifies the change that one ``apply --wait --rollback`` makes, so that the command takes back no other."""
 
-from __future__ import annotations
-
 from kvtierd.base.wording import join_names
 from kvtierd.cli.rollback.steps import OTHER_SETTINGS_HINT, Rollback
 from kvtierd.cli.rollback.store import SettingsHistoryAccess

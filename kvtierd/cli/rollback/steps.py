@@ -1,7 +1,5 @@
 """One rollback up to the restored files: choosing the settings, checking them, and saying what will change."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds and reads a node's history of good settings, whether or not its daemon runs and its settings are valid."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """kvtierctl bench: generate load on a server and report the results."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """kvtierctl dataset: make a test set of long documents or conversations."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Iterator

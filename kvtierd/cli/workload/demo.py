@@ -1,7 +1,5 @@
 """kvtierctl demo: run an emulated node and show cache hits on real text, in about a minute."""
 
-from __future__ import annotations
-
 import atexit
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Runs a short ``kvtierctl bench compare`` on the demo node, with more documents than fit into L1."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """kvtierctl size: estimate KV cache bytes per token and the pool size for a workload."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 

@@ -1,7 +1,5 @@
 """Renders the result of kvtierctl size as tables."""
 
-from __future__ import annotations
-
 from rich import box
 from rich.table import Table
 

@@ -1,7 +1,5 @@
 """kvtierctl verify: prove that an engine's tiers give back what was put into them."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools

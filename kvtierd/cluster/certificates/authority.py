@@ -4,8 +4,6 @@ The daemon imports this only for a revision's signature, and checks its certific
 not need ``cryptography``. All stored private keys are RSA 3072, the only kind that MemCache's own TLS is sure to accept.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import datetime

@@ -1,7 +1,5 @@
 """A node's bundle: one file with its settings, certificate and key, and the checks before it is installed."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import contextlib
 import stat

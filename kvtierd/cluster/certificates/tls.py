@@ -5,8 +5,6 @@ certificate files are reloaded without a restart. With ``[cluster] insecure = tr
 name is trusted.
 """
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ An in-memory TLS handshake, as both client and server, gives the result that a p
 only the standard library, so the daemon can run it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import math

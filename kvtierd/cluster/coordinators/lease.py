@@ -5,8 +5,6 @@ before anything that depends on it. After a failed write the elector is discarde
 succeeded. The node then reports why it does not vote, and rejoins as a restarted voter when the disk works again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

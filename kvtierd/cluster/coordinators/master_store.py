@@ -1,7 +1,5 @@
 """Mode static: persists the current master. The record overrides the settings, which name the master of epoch 1."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tracks the master that this node follows: the newest view that passes the epoch fence."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

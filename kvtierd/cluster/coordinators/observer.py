@@ -1,7 +1,5 @@
 """Mode lease on a non-voting node: follows the view that its peers report."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

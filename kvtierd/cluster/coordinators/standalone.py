@@ -1,7 +1,5 @@
 """The coordinator of a cluster of one: the node is its own master, without epoch or lease."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ promotion gets a higher epoch, is persisted before it takes effect and is announ
 higher epoch follows it at once. A starting master first asks its peers whether it has been replaced.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

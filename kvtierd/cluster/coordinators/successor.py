@@ -1,7 +1,5 @@
 """Checks that a voter can take over the master's lease, before the lease is released."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvtierd.cluster.peers.network import PeerNetwork

@@ -5,8 +5,6 @@ whose number it carries, and no reply revives an expired lease. The pre-vote (``
 only speed.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ Lease, clock drift and kill margin are chosen; the rest is derived. Times use ``
 steps do not affect.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 

@@ -9,8 +9,6 @@ The driver calls ``step`` for every message and ``tick`` at ``next_wake_seconds`
 before the next call. Times are seconds of ``CLOCK_BOOTTIME``.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -12,8 +12,6 @@ A checksum cannot detect a *stale* file: restoring the state directory from a ba
 cast since. Exclude these files from backups; without them the voter recovers from its peers.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import secrets

@@ -6,8 +6,6 @@ duplicated or out of order; their handlers allow for that.
 The election builds these classes with positional arguments, so the order of fields matters.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 

@@ -1,7 +1,5 @@
 """The election's state and refusal reasons, as shown to operators. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 

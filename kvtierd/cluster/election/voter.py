@@ -5,8 +5,6 @@ two majorities share a voter, and that voter makes the second promise only after
 safety rules are in this module; the others are in ``candidate``.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 from kvtierd.cluster.election.config import MAX_LEASE_SECONDS, ElectorConfig

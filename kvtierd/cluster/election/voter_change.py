@@ -6,8 +6,6 @@ elected with the knowledge of a new majority's worth of *kept* voters. That is s
 include a member of every old majority, which holds for every change except from five voters to three.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections.abc import Collection

@@ -4,8 +4,6 @@ The daemon publishes the full view. This covers the two cases where that would b
 the expiry of a lease in a process that was frozen.
 """
 
-from __future__ import annotations
-
 import structlog
 
 from kvtierd.base.clock import unix_seconds

@@ -7,8 +7,6 @@ A member that was set up anew on its own looks like an emptied etcd, in which a 
 answer counts only if it has the cluster id that most endpoints last gave.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -6,8 +6,6 @@ So the key outlives the master if ``term * (1 + drift) <= ttl * (1 - drift)``. T
 is shortened to fit: a lease of 6 s gives a TTL of 7 s and a term of 5.7 s.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 

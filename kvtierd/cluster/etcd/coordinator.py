@@ -13,8 +13,6 @@ Safety rests on the timings in ``config`` and on these rules:
   the old master reported a clean stop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -16,8 +16,6 @@ etcd's own Election API is not used: its candidates stand in a queue, so the nex
 that is no longer eligible would still be next.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 

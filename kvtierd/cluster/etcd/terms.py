@@ -9,8 +9,6 @@ A new lease for the key is revoked only if etcd answers that the transaction's c
 a cancellation the key may depend on it, so it is left to expire.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 

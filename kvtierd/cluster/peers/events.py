@@ -1,7 +1,5 @@
 """Chooses the events that fit into one answer to a peer."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvtierd.base.events import Event

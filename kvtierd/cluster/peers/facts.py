@@ -1,7 +1,5 @@
 """The facts that nodes exchange in heartbeats, mismatches between them, and clock offset estimation. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 from collections import deque

@@ -1,7 +1,5 @@
 """Carries a control call to a peer and its reply back. Both are opaque here; the daemon says which calls exist."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ In a small cluster every node contacts every other. In a large one a node contac
 turn, less often, so the load per node does not grow with the cluster. Views still spread by gossip.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

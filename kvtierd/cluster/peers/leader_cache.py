@@ -4,8 +4,6 @@ Every node serves its cached view, so a node that cannot reach the master learns
 ordered by epoch, then by the master's revision within the epoch; an older one never replaces a newer one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

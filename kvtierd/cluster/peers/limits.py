@@ -4,8 +4,6 @@ Both sides make each text one printable line and cut what is too long, so no tex
 An authenticated peer may still be faulty, so the receiver refuses an impossible number.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import sys

@@ -1,7 +1,5 @@
 """The gRPC client for one peer, with its last contact, facts and error."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

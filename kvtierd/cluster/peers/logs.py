@@ -1,7 +1,5 @@
 """Carries a unit's output to a peer, in batches of lines."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Iterable, Iterator
 from typing import Protocol
 

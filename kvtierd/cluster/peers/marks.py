@@ -1,7 +1,5 @@
 """The marks of hosts that are out for maintenance. Every node keeps all, and passes them on in its heartbeats. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Assembles this node's peer networking: links, leader cache, server, view stream and heartbeats."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools

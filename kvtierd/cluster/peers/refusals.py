@@ -3,8 +3,6 @@
 A faulty peer repeats its error and would flood the log. A pair is logged again after a quiet period.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import structlog

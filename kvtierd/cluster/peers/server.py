@@ -4,8 +4,6 @@ It accepts only configured nodes with a matching certificate, limits message siz
 refusal once per peer and cause.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

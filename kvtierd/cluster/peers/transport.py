@@ -1,7 +1,5 @@
 """The gRPC options and times of the links between peers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvtierd.cluster.peers.limits import MAX_MESSAGE_BYTES

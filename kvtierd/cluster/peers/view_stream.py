@@ -4,8 +4,6 @@ One stream is open at a time. When it ends, the cached view ages and the next pe
 voters, then the rest, each with its own back-off.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

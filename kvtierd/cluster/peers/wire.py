@@ -3,8 +3,6 @@
 So a new fact needs only its field in the record and in peers.proto. This file has the few whose two forms differ.
 """
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import functools

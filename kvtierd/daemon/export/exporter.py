@@ -1,7 +1,5 @@
 """The exporter: /metrics for Prometheus, / and /status.json for people. Read-only, on loopback or with mutual TLS."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import importlib.resources

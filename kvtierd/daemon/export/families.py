@@ -1,7 +1,5 @@
 """Converts a node's state to Prometheus metric families, as ``metric_table`` says. No I/O."""
 
-from __future__ import annotations
-
 import math
 import types
 from typing import Any, Final

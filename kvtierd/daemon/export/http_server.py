@@ -1,7 +1,5 @@
 """Serves read-only pages with aiohttp, with limits on the number of clients and on their time."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import logging

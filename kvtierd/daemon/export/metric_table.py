@@ -5,8 +5,6 @@ zero means zero. Label values come from the plan and the pool, never from keys, 
 docs/metrics.md is generated from this table.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence

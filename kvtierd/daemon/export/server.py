@@ -1,7 +1,5 @@
 """Serves the node's metrics and status page. A failure here affects nothing else."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

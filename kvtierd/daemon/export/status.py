@@ -1,7 +1,5 @@
 """The status page's data as JSON: the node's status, more figures, and an hour of chart samples. No I/O."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import json

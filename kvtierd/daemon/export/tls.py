@@ -1,7 +1,5 @@
 """Mutual TLS for the exporter."""
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The cluster verbs: peers, switchover, promote and pause."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvtierd.base.clock import boottime_seconds, monotonic_seconds

@@ -1,7 +1,5 @@
 """The status of the whole cluster. Each node is asked for its summary with one extra heartbeat, and only on demand."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Lists the engines and free cards of this node, and of all nodes by asking each."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Collection
 

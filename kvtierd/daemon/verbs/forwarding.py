@@ -1,7 +1,5 @@
 """Both ends of ``--node``: passes an operator's control call on to a peer, and answers such calls of peers."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The verbs that stream events and the output of units."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Marks hosts as out for maintenance, keeps the marks of all nodes, and says when a model is out with its hosts."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Iterable, Iterator

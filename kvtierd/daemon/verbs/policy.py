@@ -1,7 +1,5 @@
 """The policy verbs: why, show, reset, and the export of recent snapshots."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -3,8 +3,6 @@
 Verbs that start or stop units only record the desired state; the daemon's loop acts on it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import json

@@ -1,7 +1,5 @@
 """The daemon's part of a rollback. It writes no settings file, and no reply has the content of one."""
 
-from __future__ import annotations
-
 from kvtierd.control.handlers import shielded, verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import SettingsError

@@ -1,7 +1,5 @@
 """The verb behind ``apply --wait`` and ``rollback --wait``: applies the settings and streams the way to the verdict."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence

@@ -1,7 +1,5 @@
 """Checks that the Ascend driver, firmware and CANN are installed where MemCache and the engines expect them."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

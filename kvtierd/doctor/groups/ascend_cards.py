@@ -1,7 +1,5 @@
 """Checks of the NPUs: health reported by npu-smi, processes that hold their memory, and device file permissions."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import re

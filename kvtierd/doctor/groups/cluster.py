@@ -1,7 +1,5 @@
 """Cluster checks: consistent settings between nodes, quorum for an election, and certificate trust."""
 
-from __future__ import annotations
-
 import ipaddress
 import itertools
 from collections.abc import Mapping

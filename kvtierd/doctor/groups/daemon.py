@@ -1,7 +1,5 @@
 """Checks that kvtierd and its units run."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Disk checks: free space and inodes for state and logs, write access, and files that fill the disk."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Checks the containers of planned engines, and the ``docker run`` command given after ``--``."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 The rules about one engine are in its plugin (``command_rules`` of the driver); the checks here give them their stable ids.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Checks of engine processes: a consistent PYTHONHASHSEED, and no orphaned workers."""
 
-from __future__ import annotations
-
 from kvtierd.base.wording import pluralize
 from kvtierd.checks import CheckContext, Outcome, absent, fail, note, ok, unknown, warn, worst
 from kvtierd.command_lines.engine import EngineLine

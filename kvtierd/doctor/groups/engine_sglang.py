@@ -1,7 +1,5 @@
 """Checks of SGLang's options for L2, L3 and their metrics. The rules themselves are in its plugin."""
 
-from __future__ import annotations
-
 from kvtierd.checks import CheckContext, Outcome
 from kvtierd.doctor.groups.engine import check_with_driver_rule
 from kvtierd.doctor.groups.engine_processes import GROUP

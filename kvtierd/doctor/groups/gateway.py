@@ -1,7 +1,5 @@
 """Checks of the gateway: its key files, certificate, exposure and workers."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 import time

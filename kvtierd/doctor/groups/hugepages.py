@@ -1,7 +1,5 @@
 """Hugepage checks: where the count is configured, who uses the pages, and whether more can be allocated."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Checks the versions in use against the table of known issues, and has the plugins judge their engines."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 from kvtierd.checks import CheckContext, Group, Outcome, absent, fail, note, warn, worst

@@ -1,7 +1,5 @@
 """MemCache checks: the installation, its configuration files, and conflicting processes."""
 
-from __future__ import annotations
-
 import os
 import re
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """Checks of the network between hosts and of the ports on this host."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from typing import Final

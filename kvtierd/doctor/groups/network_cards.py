@@ -1,7 +1,5 @@
 """Checks of the NPUs' own network ports, which device_rdma uses for KV and the host's ``ip addr`` does not show."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import shutil

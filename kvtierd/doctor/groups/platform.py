@@ -1,7 +1,5 @@
 """Checks of the machine, the operating system and the kernel."""
 
-from __future__ import annotations
-
 import re
 
 from kvtierd.base.wording import pluralize

@@ -1,7 +1,5 @@
 """Security checks: permissions of keys and programs, and unauthenticated ports."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Checks that the settings are valid and can be planned on this host."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Checks of kvtierd's systemd unit files and drop-ins, and of the services that it depends on."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """Validates and executes the daemon's commands, which ``control`` documents."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

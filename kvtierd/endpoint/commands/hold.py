@@ -4,8 +4,6 @@ A hold only delays calls. Mode and admission change under it as they would witho
 endpoint is where an ordinary change of master leaves it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Builds the reply to the "status" command."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from typing import TYPE_CHECKING, Any

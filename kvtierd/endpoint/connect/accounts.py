@@ -3,8 +3,6 @@
 The account is a boundary. The look at the process only prevents accidents, since root can pass for anything.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import json

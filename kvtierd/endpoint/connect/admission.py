@@ -16,8 +16,6 @@ closes. A ``server`` from ``_dial`` is the caller's to abort, until ``start_link
 connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import contextlib

@@ -12,8 +12,6 @@ any failure or cancellation does. Once ``open`` has returned, its caller closes 
 ``make_protocol``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Binds listening sockets, and names the owner of a port that is in use."""
 
-from __future__ import annotations
-
 import errno
 import socket
 

@@ -5,8 +5,6 @@ the owner is then found under /proc, first among the processes already known, th
 blocks and the searches run in worker threads. Nothing here raises: what cannot be found gives ``None``.
 """
 
-from __future__ import annotations
-
 import collections
 import contextlib
 import os

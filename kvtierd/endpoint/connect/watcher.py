@@ -10,8 +10,6 @@ may be alive, and does neither. ``state.target`` is where the daemon has pointed
 the same while links may go there, and else ``None``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -8,8 +8,6 @@ A grant waits for the providers in whose memory it lies. Each lets it pass in on
 If neither answers, a save loses its keys in that provider's memory. A read from an SSD waits on, since a load depends on it.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Hashable, Iterable, Mapping

@@ -4,8 +4,6 @@ A *claim* says which key a range of the provider's memory was last granted to. A
 must still remove from its list. Every entry of the list that names memory is either a claim or a debt.
 """
 
-from __future__ import annotations
-
 import collections
 import itertools
 from collections.abc import Iterable, Sequence

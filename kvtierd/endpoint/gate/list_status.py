@@ -8,8 +8,6 @@ A notice with a sequence number asks for a confirmation: the same frame, sent ba
 the endpoint.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Measures the load of the gate's thread, and decides when it stays overloaded. Pure."""
 
-from __future__ import annotations
-
 import collections
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ the leases on a provider's memory with that provider's link, but the copies go o
 may take the rank, and memory that has returned may not be granted.
 """
 
-from __future__ import annotations
-
 import math
 
 LEASE_SECONDS = 10.0  # MemCache's own limit for a copy

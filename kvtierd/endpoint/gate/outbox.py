@@ -1,7 +1,5 @@
 """The frames that the gate wants sent. Pure."""
 
-from __future__ import annotations
-
 import collections
 import enum
 import itertools

@@ -1,7 +1,5 @@
 """A provider during one link: whether its list is trusted, and the changes of that list, one at a time. Pure."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """A table of entries whose ranges of memory do not overlap. Pure."""
 
-from __future__ import annotations
-
 import bisect
 import collections
 import dataclasses

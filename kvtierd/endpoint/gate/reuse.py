@@ -14,8 +14,6 @@ While it is *on*, it also keeps the lists true, so that they can be trusted afte
 2. An entry is added to a list only if its write is complete and its memory has not been granted again (see ``ledger``).
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """Stands between a link and its server, and takes out the frames that concern lists of keys. No I/O of its own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

@@ -4,8 +4,6 @@ On that socket, each frame follows its link's number, its side and its length. A
 The links' own limits on requests in flight bound what the socket has to buffer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import functools

@@ -13,8 +13,6 @@ before the endpoint has cut all links.
 ``state.route`` is the same while links may go there, and ``None`` otherwise.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

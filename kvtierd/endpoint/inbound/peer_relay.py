@@ -8,8 +8,6 @@ the server's, which ``_start_link`` takes. ``_on_opening_ended`` closes one that
 cancellation, ``_open_link`` closes the peer's transport. Once the link runs, its ``inbound`` protocol closes both sides.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import socket

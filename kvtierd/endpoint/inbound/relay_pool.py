@@ -4,8 +4,6 @@ A single relay runs inside the endpoint, and so does one while no process can be
 deadline is killed: after ``sync`` every relay has either carried out all messages or relays nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

@@ -4,8 +4,6 @@ TLS 1.3 with mutual authentication and without resumption, which would skip cert
 checked after the handshake, because the connecting node names itself in the hello.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 import time

@@ -21,8 +21,6 @@ To the endpoint::
     report REPORT             also acknowledges every message before the request
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import json

@@ -1,7 +1,5 @@
 """Per-peer counters of inbound links, bytes and refusals. Pure."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 from typing import Any

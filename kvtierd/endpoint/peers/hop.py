@@ -19,8 +19,6 @@ carries the generation of a provider's last link, and a provider that reconnects
 *fenced*.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import struct

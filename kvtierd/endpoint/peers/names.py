@@ -5,8 +5,6 @@ verified, so that two clusters can share a CA. An externally issued certificate 
 matched by the plain name.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

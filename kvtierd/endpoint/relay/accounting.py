@@ -8,8 +8,6 @@ Both sides make requests, and an answer has the sequence number and opcode of it
 the other side has such a request open, and otherwise a new request.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import struct

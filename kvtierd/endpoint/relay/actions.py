@@ -1,7 +1,5 @@
 """The modes, states, actions and timings of a ``Link``. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 

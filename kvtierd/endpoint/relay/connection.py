@@ -1,7 +1,5 @@
 """The protocol of a client connection on the meta port: bytes go through a ``Link``."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import time

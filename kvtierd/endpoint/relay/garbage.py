@@ -4,8 +4,6 @@ They end in reference cycles, and Python schedules its collector by the number o
 behind them. A process that allocates as little as a relay would hold on to them for hundreds of reconnections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

@@ -1,7 +1,5 @@
 """Tracks one connection's unanswered requests: sent, held or abandoned. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 

@@ -22,8 +22,6 @@ gate, only the server's lease keeps their memory from the next save, so the answ
 ``routing`` decides what happens to each request, and which loads wait. ``reconnect`` has the steps of a cut.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Container
 

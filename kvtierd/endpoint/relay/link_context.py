@@ -1,7 +1,5 @@
 """The state of one link that ``link``, ``routing`` and ``reconnect`` share, and what follows from that state. Pure."""
 
-from __future__ import annotations
-
 import math
 
 from kvtierd.endpoint.clients import ClientProcess

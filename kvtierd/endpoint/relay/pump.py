@@ -6,8 +6,6 @@ Whoever dials a ``ServerConnection`` must close it, until it becomes the ``serve
 From then on that connection closes it, and is told of its loss by ``on_server_closed``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Container

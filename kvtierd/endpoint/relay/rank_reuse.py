@@ -20,8 +20,6 @@ pool: its copies would go to the old memory, or to none. That wait ends when the
 next check after the removal, since a rank that has left again is never mapped.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 

@@ -19,8 +19,6 @@ that never gets out, and then waits 60 s (seen in 3 of 4 runs with four busy thr
   answer to its successor in the state file.
 """
 
-from __future__ import annotations
-
 from kvtierd.endpoint.relay import routing
 from kvtierd.endpoint.relay.actions import (
     Action,

@@ -7,8 +7,6 @@ killed outright on a loaded machine; MemCache 1.3.0). The endpoint therefore ans
 requests, and those sent before the MetaService sees the close.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -4,8 +4,6 @@
 client is known to recompute, a load gets no miss while this server or its planned successor may answer, up to a deadline.
 """
 
-from __future__ import annotations
-
 import math
 
 from kvtierd.endpoint.relay.accounting import (

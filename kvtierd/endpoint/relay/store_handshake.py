@@ -6,8 +6,6 @@ it, or between its header and its body. A client that gets the role request befo
 replies. Its role then stays ``unknown`` and later joiners hang.
 """
 
-from __future__ import annotations
-
 from kvtierd.memcache import framing
 
 _MAX_BODY_BYTES = 0xFFFF  # of the role request; a leading two-byte reply shifts the length beyond this

@@ -5,8 +5,6 @@ endpoint *sees* a higher epoch from a peer, it stops relaying until the next ass
 across restarts and reboots.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any
 

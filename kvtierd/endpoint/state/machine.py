@@ -13,8 +13,6 @@ higher epoch that was seen but not assigned, only *suspends*: data requests miss
 stay open. The next target may be the same, and a provider that loses its link may be fenced (see ``peers.hop``).
 """
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import enum

@@ -4,8 +4,6 @@ Epochs are saved before they take effect, other changes shortly afterwards. Only
 reboot.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -5,8 +5,6 @@ sequence number wakes it, so the endpoint keeps each process's oldest unanswered
 times the pid. The file is sparse, lies in the runtime directory and is never synced.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

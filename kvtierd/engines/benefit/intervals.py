@@ -1,7 +1,5 @@
 """PURE: estimates what the pool saves a busy engine, from totals over intervals of many requests. Queueing is included."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import operator

@@ -1,7 +1,5 @@
 """PURE: estimates a difference in TTFT from matched pairs of like length and load that are close in time."""
 
-from __future__ import annotations
-
 import collections
 import math
 from collections.abc import Callable, Iterator, Sequence

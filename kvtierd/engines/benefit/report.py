@@ -1,7 +1,5 @@
 """PURE: the verdicts in words, with advice, for ``kvtierctl status``, the status page and the policy."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from typing import Final

@@ -8,8 +8,6 @@ The engines' queue time cannot be subtracted, since it includes asynchronous loa
 A busy engine has few others, so all requests are also summed up in intervals.
 """
 
-from __future__ import annotations
-
 import collections
 import math
 from typing import Final, NamedTuple

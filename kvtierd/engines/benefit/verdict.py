@@ -4,8 +4,6 @@ Where there is always a queue, TTFT only follows the backlog, so the engine's ti
 trial with L3 off shows what writes cost, and the lookups that bypass the endpoint or that it gives up on.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from typing import Final

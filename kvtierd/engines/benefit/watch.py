@@ -1,7 +1,5 @@
 """Passes every scrape of an engine to its benefit tracker."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from kvtierd.engines.benefit.names import BenefitReason

@@ -8,8 +8,6 @@ Request gauges cannot be trusted either way: vLLM's keep their last value when i
 shows waiting work that they hide, and an answered one refutes work that they claim.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections import deque

@@ -4,8 +4,6 @@ Otherwise an idle engine would show a hit rate of 0 and a very short time to the
 A probe that is counted in the same scrape as real requests stays in: a few tokens among theirs.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Final
 

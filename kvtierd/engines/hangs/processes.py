@@ -1,7 +1,5 @@
 """Inspects the processes of a stalled engine: CPU activity and stack dumps. Blocking: call it in a thread."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -3,8 +3,6 @@
 It restarts nothing: the rule ``engine-hung`` does, by ``HangWatch.hang_reason``.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Reads an engine's answer, and measures how far two answers are apart. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Sends one prompt to the engine under test, and reads the answer and which tier has served it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import enum

@@ -5,8 +5,6 @@ right answers differ by, and it takes off hits of several new prompts to convict
 reasons for the numbers.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import itertools

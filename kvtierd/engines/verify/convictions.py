@@ -1,7 +1,5 @@
 """Takes the pool from an engine whose hits are wrong, in the mildest way that the engine allows."""
 
-from __future__ import annotations
-
 import collections
 import enum
 from collections.abc import Callable

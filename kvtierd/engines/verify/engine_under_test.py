@@ -1,7 +1,5 @@
 """Describes the engine to verify, whether managed by kvtierd or given by URL."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

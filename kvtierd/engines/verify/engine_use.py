@@ -1,7 +1,5 @@
 """Tells from an engine's counters whether it has clients, whose blocks a proof would empty."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvtierd.engines.verify.asking import MAX_PROBE_TOKENS, SCRAPE_SECONDS, Asker

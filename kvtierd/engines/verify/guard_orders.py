@@ -1,7 +1,5 @@
 """Tells the engines' guards whether clients get the pool, and which key probes have. See docs/design/hit-proof.md."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 from pathlib import Path

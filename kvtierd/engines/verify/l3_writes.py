@@ -1,7 +1,5 @@
 """Waits until an engine has written a prompt to L3, which it does behind its answer."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """What the proofs of hits tell other hosts, and learn from them."""
 
-from __future__ import annotations
-
 from kvtierd.cluster.peers.facts import ProofFacts
 from kvtierd.cluster.peers.transport import HEARTBEAT_SECONDS
 from kvtierd.engines.verify.guard_orders import digest_of_key

@@ -1,7 +1,5 @@
 """Chooses the length of a proof's prompts: long enough for a hit, and within the engine's limit. No I/O."""
 
-from __future__ import annotations
-
 from typing import Final
 
 MIN_LENGTH: Final = 200

@@ -1,7 +1,5 @@
 """The prompts of a verification."""
 
-from __future__ import annotations
-
 import functools
 import random
 import re

@@ -4,8 +4,6 @@ All that is counted during a proof is left out, also the few requests of clients
 Among many such requests the probes stay in instead, since they matter less than a gap would.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

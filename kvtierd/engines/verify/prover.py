@@ -1,7 +1,5 @@
 """Makes one automatic proof of an engine's hits, and says what it has found."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Collects the answers that ``comparison`` judges. ``steps`` begins each round, and checks which tier has served."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final

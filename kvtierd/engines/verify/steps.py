@@ -7,8 +7,6 @@ Then ``sampling`` asks for more hits. If one is off, all is repeated with new pr
 Each data-parallel rank has an L1 of its own, so all of this is asked of one rank. Then another rank must get it from L3.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@ No proof, no pool: clients get it once a proof is right, or too noisy to tell, a
 Off hits add up over the proofs until they convict, and each later proof without one takes one off the count.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Final, NamedTuple
 

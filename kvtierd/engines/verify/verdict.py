@@ -1,7 +1,5 @@
 """Evaluates the steps of a verification and diagnoses failures. No I/O."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Final, Literal
 

@@ -5,8 +5,6 @@ only that one, and the gateway waits a moment for it. The head of a multi-host e
 docs/design/hit-proof.md explains it.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import secrets

@@ -1,7 +1,5 @@
 """Chooses for all gateways that ask here. A gateway's places end with its connection."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Final

@@ -1,7 +1,5 @@
 """Opens ports of engines on loopback at the door's address too, in plain TCP. Only the packet filter guards them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Set as AbstractSet

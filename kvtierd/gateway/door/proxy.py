@@ -1,7 +1,5 @@
 """Carries a gateway's requests to the engines of this host. An answer's bytes go back as they are."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json

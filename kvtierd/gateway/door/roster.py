@@ -1,7 +1,5 @@
 """What the daemon tells its door. Pure. The file is private, and a running door of an earlier release reads it too."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from typing import Final

@@ -1,7 +1,5 @@
 """The life of one door: it follows its roster, admits callers, and gives the launcher's sockets up to the next."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """Bounds what the clients take: descriptors, memory for bodies, and the loop's time."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Reads the size of an engine's L1, its unit of hits and its limits from what the engine shows. Pure."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ All costs are in tokens of prefill. A cache is taken to hold what this gateway h
 no tokenizer and no events from the engines. ``bench.routing`` drives it; ``docs/design/gateway.md`` has the reasons.
 """
 
-from __future__ import annotations
-
 import bisect
 import collections
 import dataclasses

@@ -3,8 +3,6 @@
 A frame is a list of messages in MessagePack, after its length. A message may gain fields with defaults at its end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Annotated, Final, cast
 

@@ -1,7 +1,5 @@
 """Reads what kvtierd has written for the gateway: its configuration, and its keys."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Callable, Sequence

@@ -3,8 +3,6 @@
 Each trusts only the very certificates that its daemon has been given by the peers. A certificate is DER in base64.
 """
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import functools

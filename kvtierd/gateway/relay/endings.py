@@ -1,7 +1,5 @@
 """Judges how an answer has ended. Retries, the log and the metrics, and so ``status`` and verdicts, go by that. Pure."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from typing import Final, NamedTuple

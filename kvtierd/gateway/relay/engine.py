@@ -1,7 +1,5 @@
 """One listed engine: the calls to it, its health checks, and what it tells of its models and its cache."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Follows the daemon's files. Only an engine that they name gets requests."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json

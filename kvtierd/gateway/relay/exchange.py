@@ -1,7 +1,5 @@
 """One request of a client, from the choice of an engine to the end of the answer."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools

@@ -3,8 +3,6 @@
 Engines answer some bad inputs with a server's error. So one client's failures turn only that client away.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 FAILURES_OF_ONE_CLIENT: Final = 3

@@ -1,7 +1,5 @@
 """Follows a file that the daemon replaces."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from pathlib import Path

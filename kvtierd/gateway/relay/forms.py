@@ -1,7 +1,5 @@
 """Reads the model of a multipart form, and keeps the fields of a handover out of it. No file is copied."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from email.message import Message

@@ -1,7 +1,5 @@
 """Answers the gateway's clients: checks the key, admits the route and the body, and logs the request."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import hmac

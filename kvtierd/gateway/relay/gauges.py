@@ -1,7 +1,5 @@
 """Reads an engine's load from what it shows, with one ``Load`` for each data-parallel rank. Pure."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ vLLM's prefill engine is asked first, and its answer tells decode where the KV i
 find each other by a room's number.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Which headers pass between a client and an engine, and which pages in a browser may use the gateway."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 from urllib.parse import unquote

@@ -1,7 +1,5 @@
 """Lets the relay use the memory of one body again for the next."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 from typing import Final

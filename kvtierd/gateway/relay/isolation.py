@@ -1,7 +1,5 @@
 """Changes a request so that it can neither find nor end anything of another team. Pure."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from typing import Final

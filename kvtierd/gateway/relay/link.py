@@ -1,7 +1,5 @@
 """Connections to an engine. An answer's bytes can go on from the socket's callback, so that no task wakes for a token."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import functools

@@ -1,7 +1,5 @@
 """The time in which a child of the launcher has the listening sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import socket

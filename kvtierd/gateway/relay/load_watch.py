@@ -1,7 +1,5 @@
 """Asks the engines for their load, and often only while requests wait for their turn."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Says why a request found little of its prompt in the caches, and notices an engine whose hits fail to come. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The names under which the engines serve: models, aliases and adapters."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

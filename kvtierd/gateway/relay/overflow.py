@@ -1,7 +1,5 @@
 """The queue of the requests beyond ``max_requests``. It refuses only those of the longest line."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import itertools

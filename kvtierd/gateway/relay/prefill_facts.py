@@ -4,8 +4,6 @@ Decode gets the whole prompt's KV from outside, so vLLM's counts all of it as ca
 log-probabilities. An answer of another form stays as it is.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 from collections.abc import Callable

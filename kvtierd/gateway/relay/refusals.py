@@ -1,7 +1,5 @@
 """The gateway's own errors, in the form that the clients of OpenAI and Anthropic read. Pure."""
 
-from __future__ import annotations
-
 import json
 
 

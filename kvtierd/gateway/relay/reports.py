@@ -1,7 +1,5 @@
 """What the relay tells load balancers and the daemon of its engines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 

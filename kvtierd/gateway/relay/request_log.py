@@ -1,7 +1,5 @@
 """Gives each request a line in the gateway's log and a count in its metrics."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import functools

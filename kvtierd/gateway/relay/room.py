@@ -4,8 +4,6 @@ A request that waits in an engine can no longer yield to another team's, so the 
 engine runs out of seats, of KV or of time for prefill. Its gauges say so, and between two readings the requests do.
 """
 
-from __future__ import annotations
-
 import bisect
 import dataclasses
 import itertools

@@ -1,7 +1,5 @@
 """Finds the engines that may serve a request, and waits for its turn at a lane of them."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

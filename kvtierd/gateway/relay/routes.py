@@ -1,7 +1,5 @@
 """Which requests pass the gateway, and what it reads of them. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -3,8 +3,6 @@
 The versions are the oldest whose source shows it. ``tests/engines/test_teams.py`` tries each route.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from typing import Final

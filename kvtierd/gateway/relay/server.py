@@ -1,7 +1,5 @@
 """The life of one relay: it starts, takes the launcher's sockets, and gives them up to the next."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

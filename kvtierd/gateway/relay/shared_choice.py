@@ -1,7 +1,5 @@
 """Asks the door that chooses for all gateways, and keeps it informed. No request depends on its answer."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import itertools

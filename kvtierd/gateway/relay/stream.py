@@ -1,7 +1,5 @@
 """Passes an engine's stream of events to the client, from within the callback of the engine's socket."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

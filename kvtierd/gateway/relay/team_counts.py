@@ -1,7 +1,5 @@
 """Counts the requests, tokens, waits and misses by team and model, as Prometheus text. Pure."""
 
-from __future__ import annotations
-
 import collections
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,5 @@
 """What a client's key stands for: its team, its cache and its models. Pure."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from typing import Final, NamedTuple

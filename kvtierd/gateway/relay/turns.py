@@ -3,8 +3,6 @@
 A gateway and the door that chooses for all run this same code. ``bench.turns`` drives it.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import itertools

@@ -1,7 +1,5 @@
 """Reads the engine's own count of tokens from an answer, in the forms of OpenAI, Anthropic and SGLang. Pure."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple

@@ -3,8 +3,6 @@
 Errors come out as ``HugepageError`` with the reason an operator can act on.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import threading

@@ -5,8 +5,6 @@ crash the next run compares it with the kernel and knows what was really raised.
 at a reboot, so a ledger of an earlier boot counts as empty.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

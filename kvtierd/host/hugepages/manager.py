@@ -7,8 +7,6 @@ share is released, and never below what is in use. Reserving is idempotent.
 The calls block for up to their deadline plus one kernel write; run them in a thread from asyncio.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 

@@ -4,8 +4,6 @@ MemCache looks for the driver the same way (``/etc/ascend_install.info``, then `
 refuses to start when it finds none. CANN up to 8.3 lives in ``ascend-toolkit/latest``, from 8.5 in ``cann``.
 """
 
-from __future__ import annotations
-
 import re
 
 from kvtierd.host.view import HostView

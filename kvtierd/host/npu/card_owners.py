@@ -3,8 +3,6 @@
 Only root can read them. The driver lists the host and privileged containers too, with numbers from 128; they own nothing.
 """
 
-from __future__ import annotations
-
 import re
 
 from kvtierd.base.liveness import is_zombie

@@ -4,8 +4,6 @@ A card's port has an address of its own, which no ``ip addr`` of the host shows.
 gave it at boot; the tool asks the card. Malformed text gives no value, never an exception.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 

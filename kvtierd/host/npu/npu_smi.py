@@ -5,8 +5,6 @@ column, wider tables since 26.x), so values are found by their column headings. 
 ``None``, and a layout that is not understood is reported. "MB" in these tables is 1024 * 1024 bytes.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import re

@@ -1,7 +1,5 @@
 """Queries installed engines for their options (see ``ask_engine``) and caches the result per installation."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import hashlib

@@ -3,8 +3,6 @@
 Answers are kept, and the last one stands in when asking fails: a hung dockerd must not change the plan of running units.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import hashlib

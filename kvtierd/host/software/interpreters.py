@@ -4,8 +4,6 @@ The wheel is probed in a child of that interpreter, by its metadata only: import
 needs the driver and can hang. The run package is read as files; its ``set_env.sh`` is never executed.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping, Sequence

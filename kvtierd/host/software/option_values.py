@@ -1,7 +1,5 @@
 """Chooses the values that an installed engine's parser is asked to judge. Pure."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple

@@ -1,7 +1,5 @@
 """Makes a plan for this host that is neither checked nor applied yet."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Describes what a plan changes, for the reply to a reload or a preview."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 

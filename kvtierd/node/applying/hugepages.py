@@ -1,7 +1,5 @@
 """Reserves a plan's hugepages, at a boot also before a plan is accepted."""
 
-from __future__ import annotations
-
 from kvtierd.errors import PlanError
 from kvtierd.node.applying.candidate import CandidatePlan
 from kvtierd.node.applying.running import running_pool

@@ -1,7 +1,5 @@
 """Refuses a plan that would break running units, or leave a cluster's gateways without any engine."""
 
-from __future__ import annotations
-
 from kvtierd.cluster.peers.facts import EngineKeys
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import PlanError

@@ -1,7 +1,5 @@
 """Queues the restarts that a new plan needs."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from kvtierd.node.applying.candidate import CandidatePlan

@@ -1,7 +1,5 @@
 """Compares the running units with a plan."""
 
-from __future__ import annotations
-
 from kvtierd.node.state import Node
 from kvtierd.plan.changes.cluster_binding import rebound_units
 from kvtierd.plan.engines.pool_wait import without_pool

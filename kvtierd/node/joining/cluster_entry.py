@@ -8,8 +8,6 @@ The ledgers of disks and hugepages are about the host. The last master and epoch
 replaced masters. The stored plan keeps ports and page sizes, until the first plan replaces it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from pathlib import Path

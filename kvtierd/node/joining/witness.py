@@ -1,7 +1,5 @@
 """Recognises a witness, a peer that only votes. It has no inventory or plan, so the settings must identify it."""
 
-from __future__ import annotations
-
 from kvtierd.cluster.certificates.validation import resolve_node_name
 from kvtierd.errors import ClusterError
 from kvtierd.settings import Settings

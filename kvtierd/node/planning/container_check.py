@@ -1,7 +1,5 @@
 """Asks docker whether the containers of the settings can start on this host: client, daemon, access, image, mounts."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

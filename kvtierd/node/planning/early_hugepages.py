@@ -1,7 +1,5 @@
 """Decides which hugepages can be reserved before a plan is accepted, while memory is not yet fragmented."""
 
-from __future__ import annotations
-
 from kvtierd.node.host_setup import count_owned_pages, load_stored_plan
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, Refusal

@@ -1,7 +1,5 @@
 """Plans for the local host, taking into account the processes and hugepages that kvtierd already owns."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Final, NamedTuple

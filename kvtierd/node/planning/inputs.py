@@ -1,7 +1,5 @@
 """Collects the planner's inputs (toolchain, inventory, engine profiles) and calls the planner."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

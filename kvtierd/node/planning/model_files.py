@@ -1,7 +1,5 @@
 """Adds to the inventory what the files of the engines' models tell: what they cache, and whether they embed."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Reads the files that engines name with ``config`` in their args, for the planner."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

@@ -1,7 +1,5 @@
 """Finds the units of root that run code which another user can change."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

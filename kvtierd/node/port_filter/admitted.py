@@ -1,7 +1,5 @@
 """Keeps track of whom the packet filter admits: this host's accounts, those in the units' containers, and the peers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

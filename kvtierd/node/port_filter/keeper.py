@@ -1,7 +1,5 @@
 """Keeps the node's nftables table, and the endpoint's list of accounts, as the plan and the running units need them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator

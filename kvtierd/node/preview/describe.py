@@ -1,7 +1,5 @@
 """Describes what a new plan changes on a running node, and what that costs. It changes nothing."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 

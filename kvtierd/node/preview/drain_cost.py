@@ -1,7 +1,5 @@
 """Predicts which engines behind the gateway may finish their long answers before a new plan stops them. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 

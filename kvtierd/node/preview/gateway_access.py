@@ -1,7 +1,5 @@
 """Compares how clients reach the running gateway with how they would reach it after its next start. Pure."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping, Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Predicts whether a changed engine still finds the blocks that it has stored. Pure."""
 
-from __future__ import annotations
-
 from kvtierd.plan.model import KeyPlan, UnitSpec
 
 

@@ -1,7 +1,5 @@
 """Predicts which requests of clients fail while a new plan is applied. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 

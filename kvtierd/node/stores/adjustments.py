@@ -1,7 +1,5 @@
 """Stores the policy's adjustments to the settings: read for planning, written before a plan is applied."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

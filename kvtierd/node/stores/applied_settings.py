@@ -4,8 +4,6 @@ After a reload or a restart of the daemon, neither the settings file nor the pla
 change. Values are stored with their secrets masked, so they can be compared and shown but not restored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 

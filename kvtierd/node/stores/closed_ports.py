@@ -1,7 +1,5 @@
 """Stores what the next daemon needs, beside the plan, to make the same packet filter."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Records which engines run without their L3 because an operator or the policy has detached it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Reads the reports of the engines' pool guards, and remembers what was counted. See ``EnginePatch.guards_pool``."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Remembers what the proof of each engine's hits has found. ``kvtierd.engines.verify.watch`` makes the proofs."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Samples an engine's weights, fills in their identity at a start, and stores what each engine was started with."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json

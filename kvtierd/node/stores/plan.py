@@ -4,8 +4,6 @@ A restarted daemon must follow a failover even while it cannot make a new plan. 
 master's URLs are substituted there. The first accepted plan replaces the result.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@ Rotated files are ``mmc-meta.1.log`` (what MemCache makes of ``mmc-meta.log`` at
 ``name.log.1``, the smallest number the newest. Blocking, but never for long: call it in a thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

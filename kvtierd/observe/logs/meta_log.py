@@ -5,8 +5,6 @@ any text, so a match must directly follow the line's header. Evictions are logge
 more accurate where available.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Iterator

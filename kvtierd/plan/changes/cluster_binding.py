@@ -1,7 +1,5 @@
 """Says what ties a plan's units to one node of one cluster, and so has to change together with the daemon."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 

@@ -1,7 +1,5 @@
 """Compares two plans: which units change, and whether cached blocks survive."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from typing import Literal

@@ -1,7 +1,5 @@
 """Hashes a unit's files to detect that it needs a restart."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

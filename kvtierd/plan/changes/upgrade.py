@@ -4,8 +4,6 @@ A new release of kvtierd or of a plugin may start a unit with another command li
 settings are the same. Such a unit keeps running, also through ``apply``, and takes its new form at its next start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvtierd.plan.model import NodePlan, UnitSpec

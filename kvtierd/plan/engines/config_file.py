@@ -1,7 +1,5 @@
 """Parses an engine's YAML file of options, and finds those in it that change KV."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Iterable

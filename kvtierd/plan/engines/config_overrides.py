@@ -4,8 +4,6 @@ An option that kvtierd overrides gets a note and is not followed: engines have r
 and name.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Builds the ``EngineContext`` that an engine's driver is called with."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from kvtierd.plan.engine import EngineContext, EngineDriver, EngineProfile, PrefillEngine

@@ -1,7 +1,5 @@
 """Completes the launch that a driver returned: CANN's variables, the operator's search paths, and the engine's home."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from kvtierd.plan.engines.context import installed_version

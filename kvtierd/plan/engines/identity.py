@@ -1,7 +1,5 @@
 """Plans how the identity of an engine's weights gets into its keys."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

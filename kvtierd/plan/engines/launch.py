@@ -5,8 +5,6 @@ No deadline is enforced here: ``kvtierd.node.planning.inputs`` gives the planner
 ``kvtierd.drivers.BoundedDriver``, which turns a call that hangs into a ``PluginError``.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 from collections.abc import Mapping, Sequence

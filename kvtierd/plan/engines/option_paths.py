@@ -1,7 +1,5 @@
 """Finds the files that an engine's options name, such as a draft model, a chat template or adapters."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator, Mapping

@@ -3,8 +3,6 @@
 The plan keeps the engine's own command line, which digests, hazards and doctor's rules read. This is applied at the start.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Final

@@ -1,7 +1,5 @@
 """Takes the options that give an engine the pool out of its command line."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from typing import Final

@@ -1,7 +1,5 @@
 """How long an engine waits for its pool, and how it starts without it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final, Literal
 

@@ -1,7 +1,5 @@
 """Reduces an engine's settings to what all replicas of its model should have in common."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

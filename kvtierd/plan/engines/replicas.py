@@ -1,7 +1,5 @@
 """Keeps the replicas of one ``[[engine]]`` apart, and refuses those that cannot run side by side. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Plans an engine's CPU affinity, memory limit and priority."""
 
-from __future__ import annotations
-
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import Resources
 from kvtierd.plan.remarks import Remarks

@@ -1,7 +1,5 @@
 """Plans the door, through which other nodes' gateways reach this node's engines and ask for choices."""
 
-from __future__ import annotations
-
 import json
 import math
 

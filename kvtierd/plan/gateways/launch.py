@@ -1,7 +1,5 @@
 """Plans the gateway's unit, and which of this node's engines are its workers."""
 
-from __future__ import annotations
-
 import unicodedata
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The models that a gateway serves: their names, their aliases, and the weights that each name stands for."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 from collections.abc import Callable, Sequence

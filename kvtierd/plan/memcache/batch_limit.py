@@ -4,8 +4,6 @@ With MemCache's own 8, the lists of a large pool fall behind. But a provider wit
 before it answers, and only the reuse gate keeps their memory from the next writer if that outlasts the MetaService's lease.
 """
 
-from __future__ import annotations
-
 from kvtierd.mmc_conf.render import BATCH_LIMIT_KEY
 from kvtierd.plan.memcache.crash_purge import why_no_gate
 from kvtierd.settings import Settings

@@ -1,7 +1,5 @@
 """Decides whether a node has the reuse gate, and whether its pool keeps its blocks through a crash of the MetaService."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from kvtierd.mmc_conf.versions import GATED_VERSIONS

@@ -1,7 +1,5 @@
 """Decides how the MetaService and pool holders are launched: on the host or in their own containers."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from pathlib import PurePosixPath

@@ -1,7 +1,5 @@
 """What another MemCache cannot do, and how the plan allows for it (see docs/design/memcache-versions.md)."""
 
-from __future__ import annotations
-
 from kvtierd.mmc_conf.keyspec import V1_1, V1_2, V1_2_1, V1_3
 from kvtierd.mmc_conf.rules import NO_CLIENT_ONLY_RANKS_UNTIL
 from kvtierd.mmc_conf.versions import KNOWN_VERSIONS, MmcVersion, is_newer_than_known, resolve_version

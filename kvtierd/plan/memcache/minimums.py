@@ -2,8 +2,6 @@
 vllm-ascend's checker for pools. They are only warned of.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Chooses the addresses of the MetaService, its config store and the links between ranks, and claims their ports."""
 
-from __future__ import annotations
-
 import functools
 import ipaddress
 from collections.abc import Mapping

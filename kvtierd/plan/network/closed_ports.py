@@ -1,7 +1,5 @@
 """Decides which ports the packet filter closes, and which nodes have a door. Pure."""
 
-from __future__ import annotations
-
 import ipaddress
 import itertools
 from collections.abc import Iterator, Sequence

@@ -11,8 +11,6 @@ must have changed by then. There are three methods; which one works depends on t
 - *restart*: all other clients are restarted, one at a time.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Final, Literal

@@ -4,8 +4,6 @@ The table judges only the first packet of a TCP connection, so it needs no conne
 open. What it accepts, every other table of the host still judges.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import ipaddress

@@ -3,8 +3,6 @@
 Configured ports never move; default ports do (the MetaService's HTTP port 8000 is also vLLM's).
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Iterable
 from collections.abc import Set as AbstractSet

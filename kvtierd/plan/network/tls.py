@@ -6,8 +6,6 @@ without a certificate of the authority is refused. Now and then (6 of 24 joins) 
 over TLS ("Failed to send msg to peer"); the joiner then tries again 28 s later, so a join needs a long timeout.
 """
 
-from __future__ import annotations
-
 from typing import Final, Literal
 
 from kvtierd.errors import ConfError

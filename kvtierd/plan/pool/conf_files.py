@@ -1,7 +1,5 @@
 """Builds a node's MemCache and endpoint configuration and renders its files."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Decides whether a disk may be overwritten: one rule for the planner, the doctor and ``kvtierctl ssd``."""
 
-from __future__ import annotations
-
 import shlex
 
 from kvtierd.errors import HostError

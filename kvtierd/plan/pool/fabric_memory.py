@@ -4,8 +4,6 @@ The driver takes that memory only from four fixed ranges of physical addresses. 
 seen on hardware, so it refuses nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The lease of a copy, and the file that tells it to an engine. See ``EnginePatch.times_copies``."""
 
-from __future__ import annotations
-
 import json
 from typing import Final, NamedTuple
 

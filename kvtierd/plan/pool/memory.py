@@ -4,8 +4,6 @@ The operator states the budget per host (MemCache's dram.size is per rank, the c
 aligned downward, since upward would take memory nobody granted; the plan says what was left over.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from kvtierd.base.wording import pluralize

@@ -4,8 +4,6 @@ A rank can join only with the ceilings of the ranks that are there, so a pool ke
 Below them each provider may have any size: ``apply`` changes it by a rolling restart, and a reload leaves it as it is.
 """
 
-from __future__ import annotations
-
 from kvtierd.plan.model import Ceilings, PoolPlan
 from kvtierd.quantities import align_down, format_size
 

@@ -1,7 +1,5 @@
 """Plans the SSD tier: which pool holder owns which disk, and what UBS IO, MemCache's disk engine, needs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

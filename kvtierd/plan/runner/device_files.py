@@ -1,7 +1,5 @@
 """The Ascend driver's files in /dev, by series and die. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 

@@ -3,8 +3,6 @@
 Compile caches and CANN's logs go there, and so outlive a restart. What a user keeps in the real home stays in use.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections.abc import Mapping, Sequence

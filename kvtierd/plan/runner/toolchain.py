@@ -1,7 +1,5 @@
 """Paths of the programs that units run. They are passed in because the planner does no I/O."""
 
-from __future__ import annotations
-
 from pydantic import Field
 
 from kvtierd.plan.inventory import Record

@@ -5,8 +5,6 @@ The two differ wherever a lower card is missing, as in an unprivileged container
 would fail there after it has loaded its model.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Final

@@ -4,8 +4,6 @@ The driver gives a die to the first unprivileged container that opens it, until 
 Processes of the host and privileged containers are exempt, and so are dies with device-share on.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from collections.abc import Set as AbstractSet
 from typing import Final

@@ -1,7 +1,5 @@
 """Validates the cluster settings for this node."""
 
-from __future__ import annotations
-
 from kvtierd.mmc_conf.urls import MmcUrl
 from kvtierd.plan.remarks import Remarks
 from kvtierd.settings import Settings

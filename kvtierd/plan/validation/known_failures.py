@@ -4,8 +4,6 @@ An engine can serve without ever joining the pool. So only a change that brings 
 Where the host has run with it, the refusal becomes a note, and later plans remember that: a rollback must stay possible.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 

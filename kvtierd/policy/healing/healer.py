@@ -3,8 +3,6 @@
 The rule ``wrong-blocks`` or an operator empties the caches. This only observes that, so either of them heals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from kvtierd.base.clock import monotonic_seconds

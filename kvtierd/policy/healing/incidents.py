@@ -20,8 +20,6 @@ it has no suspects. It opens an incident with a higher number instead, which the
 So does a node that hears of a healing in which it had no part.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

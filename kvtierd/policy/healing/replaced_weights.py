@@ -4,8 +4,6 @@ Its keys still name the old weights, so it loads wrong blocks and saves wrong on
 that, since a restart would bring the old weights back. ``healer`` opens the incident that heals the other engines.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Mapping
 from typing import Final

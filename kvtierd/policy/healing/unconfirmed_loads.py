@@ -1,7 +1,5 @@
 """Shows failed loads that only an engine's log reports as problems, and never acts on them."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 

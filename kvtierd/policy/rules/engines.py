@@ -5,8 +5,6 @@ repeated ones detach L3: a cold cache does less harm. The cause is often a provi
 that may keep wrong blocks is restarted. ``pool.copies`` decides by share whether the failures are a problem.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvtierd.base.wording import pluralize

@@ -1,7 +1,5 @@
 """Judges by the hit-rate curve whether growing the pool is worth its memory."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The rule that removes wrong blocks. ``policy.healing.incidents`` explains its order."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvtierd.observe.snapshot import Snapshot

@@ -3,8 +3,6 @@
 All come from the configuration, so these rules only advise, naming the cause where it can be detected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvtierd.engines.benefit.report import advise, summarize

@@ -4,8 +4,6 @@ The supervisor kills one that fails its probes for ``[meta] kill_silent_after``.
 see: faults with which the probes still pass.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvtierd.base.problems import ProblemKind

@@ -1,7 +1,5 @@
 """Chooses where to add a pool holder, how large, and which one to remove."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from kvtierd.observe.snapshot import (

@@ -6,8 +6,6 @@ do not raise the hit rate suspend growth. Where the memory lies does not matter:
 room, and evicts by the use of the whole pool.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -4,8 +4,6 @@ A number that is missing, not finite or negative is unknown. Unknown or stale da
 reports ``unknown`` with the reason.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """All rules by name, the most urgent first: the decider evaluates them in this order."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from kvtierd.policy.finding import Rule

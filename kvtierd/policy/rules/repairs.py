@@ -3,8 +3,6 @@
 ``engines.hangs.detector`` and ``engines.handovers`` detect them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvtierd.base.wording import unit_name

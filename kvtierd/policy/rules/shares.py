@@ -4,8 +4,6 @@ An engine's share is the memory that it gives to the pool. Changing it restarts 
 share grows only when the hit-rate curve predicts a gain, and then by as much as is useful and allowed.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 

@@ -6,8 +6,6 @@ at 99 %, values of more than 1 % of the mean segment can fail without ever trigg
 memory above the threshold is unused.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Finds this node's pool clients and their connection state, from the endpoint's status or else from their sockets."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import re

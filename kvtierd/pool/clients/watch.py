@@ -1,7 +1,5 @@
 """Samples this node's pool clients in the background, and requests a restart of those that do not reconnect in time."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 

@@ -3,8 +3,6 @@
 MemCache frees the memory of a failed save only when its lease ends, or with its MetaService. Other saves lease it for 10 s.
 """
 
-from __future__ import annotations
-
 import math
 
 LAYERWISE_LEASE_SECONDS = 300.0  # vllm-ascend's

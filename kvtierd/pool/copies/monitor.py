@@ -3,8 +3,6 @@
 It acts on nothing, since a restart helps only once the link is back.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Literal, NamedTuple

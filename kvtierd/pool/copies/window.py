@@ -1,7 +1,5 @@
 """Judges by their share whether one client's saves, or its loads, keep failing. Pure."""
 
-from __future__ import annotations
-
 import collections
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Samples the local endpoint's access log, and feeds the samples of all nodes to the model on the master."""
 
-from __future__ import annotations
-
 import asyncio
 
 import structlog

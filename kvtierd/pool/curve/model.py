@@ -6,8 +6,6 @@ first load or store of a key after a lookup, at the greatest depth that the look
 as in MemCache. The blocks of a prefix are used together and lie at about one depth, so they hit or miss together.
 """
 
-from __future__ import annotations
-
 import bisect
 import collections
 import itertools

@@ -1,7 +1,5 @@
 """PURE: selects keys from request frames by their hash, so that all nodes select the same ones."""
 
-from __future__ import annotations
-
 import collections
 import enum
 from collections.abc import Iterable

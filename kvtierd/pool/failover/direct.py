@@ -4,8 +4,6 @@
 the configuration files and the master's alias in the hosts file.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 ``reconcile`` decides what to do; this module does it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from pathlib import Path

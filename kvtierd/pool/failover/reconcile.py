@@ -12,8 +12,6 @@ actions in order. The rules:
 - An endpoint that is closed to clients is opened only for the MetaService instance that the master has opened.
 """
 
-from __future__ import annotations
-
 import dataclasses
 
 from kvtierd.cluster.leadership import ClusterView, LeadershipState

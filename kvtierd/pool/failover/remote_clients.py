@@ -3,8 +3,6 @@
 A survivor is a client process that was connected to the previous MetaService and is expected to reconnect.
 """
 
-from __future__ import annotations
-
 from kvtierd.node.state import Node
 from kvtierd.plan.units import META_ID
 from kvtierd.pool.failover.direct import DirectClients

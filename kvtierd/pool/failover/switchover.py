@@ -16,8 +16,6 @@ The steps only save time. Without them the loops reach the same state, and calls
 admitted by the loops in either case.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import enum

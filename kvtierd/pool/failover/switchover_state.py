@@ -1,7 +1,5 @@
 """What a node remembers of a switchover, as the old master or as its successor. Pure."""
 
-from __future__ import annotations
-
 import enum
 
 

@@ -1,7 +1,5 @@
 """A disk's health as smartctl reports it, and how long the disk lasts at a given rate of writes."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from kvtierd.base.wording import pluralize

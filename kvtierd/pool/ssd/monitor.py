@@ -3,8 +3,6 @@
 MemCache survives the loss of a disk, so a running holder keeps its DRAM; its next start is without that disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Takes a disk over for the SSD tier, and gives it back. Only kvtierctl does this; the daemon writes to no disk."""
 
-from __future__ import annotations
-
 import os
 
 from kvtierd.errors import HostError

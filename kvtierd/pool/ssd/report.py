@@ -1,7 +1,5 @@
 """PURE: the SSD tier as ``kvtierctl status`` and the status page show it."""
 
-from __future__ import annotations
-
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.observe.snapshot import DiskSnapshot, Snapshot, SsdSnapshot
 from kvtierd.quantities import format_duration, format_size

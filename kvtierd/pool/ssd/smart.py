@@ -1,7 +1,5 @@
 """Reads a disk's health from ``smartctl --json`` (smartmontools 7 or newer)."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Polls this host's disks: the kernel's write counters at every poll, smartctl once an hour or after a bad result."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import dataclasses

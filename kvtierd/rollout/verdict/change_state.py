@@ -1,7 +1,5 @@
 """PURE: a node before and after a change, and which of its units and models the change has touched."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections.abc import Collection, Mapping

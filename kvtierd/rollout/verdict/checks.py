@@ -1,7 +1,5 @@
 """PURE: the verdict of ``apply --wait``, the checks that it follows from, and their limits."""
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import math

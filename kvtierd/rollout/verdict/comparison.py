@@ -1,7 +1,5 @@
 """PURE: compares the traffic of each affected model by itself, since a large model would hide a small one."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Collection, Sequence
 

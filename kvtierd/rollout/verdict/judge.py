@@ -1,7 +1,5 @@
 """Judges one change of the settings: measures the traffic, has the change applied, waits, and compares."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from asyncio import sleep

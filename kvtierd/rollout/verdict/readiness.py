@@ -1,7 +1,5 @@
 """PURE: decides from a node's status whether a change has taken effect. "unknown" means: not yet."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Collection
 

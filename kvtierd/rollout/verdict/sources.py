@@ -1,7 +1,5 @@
 """Gives the judge what the daemon's components know of the units and the traffic."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable, Collection

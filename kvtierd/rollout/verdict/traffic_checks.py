@@ -6,8 +6,6 @@ other tokens and delay the requests behind it, and the counters do not show sing
 the ranks of a window's batches, in which such a prompt counts once.
 """
 
-from __future__ import annotations
-
 import bisect
 import collections
 import dataclasses

@@ -1,7 +1,5 @@
 """PURE: turns scrapes of engines and gateways into the traffic of a window. ``None`` is unknown."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections.abc import Collection, Mapping, Sequence

@@ -1,7 +1,5 @@
 """PURE: the limits and the judgement as messages of the control service."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from kvtierd.control.v1 import control_pb2 as pb

@@ -1,7 +1,5 @@
 """Restarts and measures the engine in each mode, purging the pool for the last. Then restores the settings."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

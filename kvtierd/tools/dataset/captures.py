@@ -3,8 +3,6 @@
 Records come parsed, so only these parts are written as JSON again: whole requests would slow ``size`` by a third.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any, Final
 

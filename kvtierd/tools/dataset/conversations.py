@@ -1,7 +1,5 @@
 """Parses one record as a conversation or as a request of a trace. No I/O."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Iterator

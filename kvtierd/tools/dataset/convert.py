@@ -4,8 +4,6 @@ For clean input the output is byte-identical to that of the commonly used conver
 defaults. Repetitions are read back from the output, so memory holds one record plus 16 bytes per selected one.
 """
 
-from __future__ import annotations
-
 import array
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """Streams the rows of a CSV or TSV file as records."""
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import csv

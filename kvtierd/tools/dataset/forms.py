@@ -1,7 +1,5 @@
 """Detects a record's form from its fields, and builds the prompt of a single-question record. No I/O."""
 
-from __future__ import annotations
-
 from typing import Any, Final, Literal
 
 from kvtierd.tools.dataset.times import parse_number

@@ -1,7 +1,5 @@
 """Streams records from JSON in any layout: an array, an object around arrays, or one object after another."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterator

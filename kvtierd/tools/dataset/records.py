@@ -1,7 +1,5 @@
 """Streams the records of a file in constant memory: JSON lines, JSON documents, CSV or a vLLM log, told by content."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

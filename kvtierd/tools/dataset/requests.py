@@ -1,7 +1,5 @@
 """The one reader of requests: from a dataset, trace or log to conversations or trace requests, in the file's order."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Generates a small dataset in LongBench's format from a bundled text."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import random

@@ -1,7 +1,5 @@
 """Counts what a reader left out or changed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Reads the numbers and timestamps of records, and tells seconds from milliseconds. No I/O."""
 
-from __future__ import annotations
-
 import datetime
 import math
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Older versions log a request in one line, "Received request ID: prompt: ..., par
 at DEBUG level, "Request ID details: prompt: ...", and then the parameters in "Received request ID: params: ...".
 """
 
-from __future__ import annotations
-
 import ast
 import contextlib
 import json

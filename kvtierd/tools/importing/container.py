@@ -1,7 +1,5 @@
 """Converts the options of ``docker run`` to an engine's settings. Pure."""
 
-from __future__ import annotations
-
 import dataclasses
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """What passes from docker's client into a container, and what stays outside."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Mapping

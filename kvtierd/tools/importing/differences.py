@@ -1,7 +1,5 @@
 """Compares an engine's old command with the planned one. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Final, Literal, NamedTuple

@@ -1,7 +1,5 @@
 """Accounts for each directive of a systemd unit: it is taken over, listed as dropped, or stops the import. Pure."""
 
-from __future__ import annotations
-
 import difflib
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Makes one ``[[engine]]`` table from an engine that import has found."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import itertools

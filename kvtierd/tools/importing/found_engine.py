@@ -1,7 +1,5 @@
 """An engine as import has found it, in a file or among the processes."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The files of one import: which of them a command means, and in which of them a line is."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Sequence

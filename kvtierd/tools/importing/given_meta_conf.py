@@ -1,7 +1,5 @@
 """Takes over the mmc-meta.conf among the given files, on the same terms as a running MetaService's. Blocking."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping, Sequence
 from pathlib import Path

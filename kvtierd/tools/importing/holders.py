@@ -1,7 +1,5 @@
 """Finds the memory of an old pool that was held by processes of its own, and not by the engines. Blocking."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 

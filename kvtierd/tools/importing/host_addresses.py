@@ -1,7 +1,5 @@
 """Tells the addresses that ``hostname -I`` prints on the engine's host, in its order. Blocking."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 import socket

@@ -1,7 +1,5 @@
 """Puts the imported engines and their pool together, plans the result, and compares it with what ran before."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import os

@@ -1,7 +1,5 @@
 """A command on its way from a file, through wrappers and containers, to an engine."""
 
-from __future__ import annotations
-
 import dataclasses
 import posixpath
 import re

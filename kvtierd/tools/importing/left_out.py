@@ -3,8 +3,6 @@
 Any argument may be a secret. So a name has only the program, and arguments that are known to be harmless.
 """
 
-from __future__ import annotations
-
 import itertools
 import posixpath
 import re

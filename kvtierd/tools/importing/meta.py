@@ -1,7 +1,5 @@
 """Decides where and as whom the MetaService and the pool holders of imported engines run. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 

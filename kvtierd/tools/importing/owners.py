@@ -1,7 +1,5 @@
 """Tells whose input a file is, and reads it and the files that it names with no more than that user's rights. Blocking."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

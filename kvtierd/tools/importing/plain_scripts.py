@@ -1,7 +1,5 @@
 """Takes out of an engine what ``kvtierctl plan --scripts`` has put into its script, since the planner adds that again."""
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from typing import Any, Final

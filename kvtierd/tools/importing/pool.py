@@ -1,7 +1,5 @@
 """Makes ``[pool]`` and ``[meta]`` from MemCache's old files. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

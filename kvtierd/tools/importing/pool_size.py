@@ -1,7 +1,5 @@
 """Proposes a size for a pool whose old files give none. Pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Finds the engines and the MetaService that run on this host, from /proc and docker. Blocking."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

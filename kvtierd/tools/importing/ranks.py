@@ -1,7 +1,5 @@
 """Joins the data-parallel ranks that a launcher starts on one host into one engine."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence

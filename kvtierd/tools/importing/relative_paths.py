@@ -1,7 +1,5 @@
 """Makes the relative paths in an imported engine's options absolute, since kvtierd starts it in another directory."""
 
-from __future__ import annotations
-
 import json
 import posixpath
 import re

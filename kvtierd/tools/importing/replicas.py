@@ -1,7 +1,5 @@
 """Writes imported engines that differ only in their devices and ports as the replicas of one table."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """Keeps what is imported within the rights of the user that it came from."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import os

@@ -1,7 +1,5 @@
 """Reads the values of ``import --args``, and tells when a refusal should advise that option. Pure."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterable

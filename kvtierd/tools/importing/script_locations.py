@@ -1,7 +1,5 @@
 """Tells where a script lies when it runs, so that it can find its own directory. Blocking."""
 
-from __future__ import annotations
-
 import functools
 import os
 import re

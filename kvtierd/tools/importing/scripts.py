@@ -4,8 +4,6 @@ Each command is followed through its wrappers, shells, containers and scripts. E
 taken over, listed as dropped, or stops the import. Every other command with an effect is listed too.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import posixpath

@@ -1,7 +1,5 @@
 """Puts a systemd service together from its file and drop-ins, or from the output of ``systemctl cat``. Blocking."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

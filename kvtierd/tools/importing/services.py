@@ -1,7 +1,5 @@
 """Works out what a systemd service runs: the command, with its user, directory and variables. Blocking."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import grp

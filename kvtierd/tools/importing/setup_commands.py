@@ -1,7 +1,5 @@
 """Accounts for the commands that a script runs before its engine."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import os

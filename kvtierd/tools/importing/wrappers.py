@@ -3,8 +3,6 @@
 Each word of a wrapper changes the invocation, is listed as dropped, or raises ``ValueError``.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import itertools

@@ -4,8 +4,6 @@ Writes a directory for ``ais_bench --config-dir``: a model file, a dataset file,
 for ais-bench-benchmark 3.0 and 3.1.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Arrival processes: non-decreasing start times in seconds since the start of the run. No I/O."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """A client for OpenAI-compatible servers: lists models, detects supported fields and times streamed requests."""
 
-from __future__ import annotations
-
 import array
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Computes per-tier hit rates from an engine's metrics, read before, during and after a run."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Parses server-sent events and the chunks of an OpenAI-compatible stream. No I/O."""
 
-from __future__ import annotations
-
 import json
 from typing import Any, NamedTuple
 

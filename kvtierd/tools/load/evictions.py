@@ -1,7 +1,5 @@
 """Counts the keys that the pool evicts during a run, by asking a daemon of the cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Final

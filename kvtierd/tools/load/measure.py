@@ -3,8 +3,6 @@
 Seconds, tokens and tokens a second throughout. A figure that nothing was measured for is ``None``, never zero.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """The address of a server under load."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 from urllib.parse import urlsplit
 

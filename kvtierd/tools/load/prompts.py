@@ -1,7 +1,5 @@
 """Builds the prompts of a run: sessions from conversations and traces, the salt prefix and filler text. No I/O."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import random

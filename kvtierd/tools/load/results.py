@@ -3,8 +3,6 @@
 A run that is killed, or whose disk fills up, leaves what was measured and a result that says that it is not complete.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

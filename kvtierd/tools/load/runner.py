@@ -1,7 +1,5 @@
 """Executes a run: warms up, sends sessions in a closed or open loop, samples counters and writes the result."""
 
-from __future__ import annotations
-
 import array
 import asyncio
 import dataclasses

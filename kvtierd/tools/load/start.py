@@ -1,7 +1,5 @@
 """Sets up a run from its options: reads the dataset, creates the client and the event loop, handles signals."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

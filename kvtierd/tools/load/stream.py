@@ -1,7 +1,5 @@
 """Sends single requests and waits for their answers, for callers without an event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Resolves the target of a run: a URL, or an engine managed by the local daemon."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Takes kvtierd's wrappers, homes and placeholders out of a unit's planned command."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Puts together the files of a directory of scripts."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import PurePosixPath

@@ -1,7 +1,5 @@
 """Gives the scripts of an emulated node what the emulation's launcher would, all within their directory."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Asks the host, plans without kvtierd's own parts, and writes the directory of scripts."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import os

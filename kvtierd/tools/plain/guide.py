@@ -1,7 +1,5 @@
 """Lists how the scripts differ from the single host of MemCache's practice guide for vLLM Ascend 0.13."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 

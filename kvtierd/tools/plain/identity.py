@@ -3,8 +3,6 @@
 A script gets a *fixed identity*, made from the paths and options in the settings. It does not change with the files.
 """
 
-from __future__ import annotations
-
 import re
 from pathlib import PurePosixPath
 from typing import Final

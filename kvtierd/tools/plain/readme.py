@@ -1,7 +1,5 @@
 """Writes the README of a directory of scripts: how to run them, and what they lack."""
 
-from __future__ import annotations
-
 import shlex
 import textwrap
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Writes a unit's command as a bash script, with every value quoted and its secrets in a file of their own."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import Final

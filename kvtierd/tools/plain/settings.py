@@ -1,7 +1,5 @@
 """Reduces a node's settings to what can run without kvtierd, and names the rest."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from kvtierd.settings import Settings

@@ -1,7 +1,5 @@
 """Plots runs with matplotlib as PNG and SVG; needs no display."""
 
-from __future__ import annotations
-
 import io
 import math
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Builds the comparison table: one row per run, with its speed-up where that is meaningful. No I/O."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Formats a run, or a comparison of runs, as plain text. No I/O."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Reads runs and writes their report: JSON, text, plots, page."""
 
-from __future__ import annotations
-
 import base64
 import html
 import json

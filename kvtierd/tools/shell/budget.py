@@ -1,7 +1,5 @@
 """Bounds the time and memory that reading scripts and compose files may take. Pure."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator
 from typing import Final

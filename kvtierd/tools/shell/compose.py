@@ -1,7 +1,5 @@
 """Converts the services of a compose file to ``docker run`` commands. Pure."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Turns a command as operators pass it to doctor into the words that the program would get. Nothing is run."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -5,8 +5,6 @@ differently is unknown afterwards, and their commands say so. So is what a loop 
 known names, or goes over the indexes of a known array.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import itertools

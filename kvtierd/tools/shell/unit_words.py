@@ -3,8 +3,6 @@
 Errors are ``ValueError``s that begin with ``FILE:LINE``. They quote no value, since any may be a secret.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple

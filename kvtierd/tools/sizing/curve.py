@@ -23,8 +23,6 @@ Sampling keeps a block by the hash of its prefix; ``kvtierd.observe.shards`` has
 numpy is optional. Import this module only for type checking, or after ``import_optional``, as ``read_trace`` does.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 from typing import Final, cast

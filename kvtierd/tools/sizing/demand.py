@@ -4,8 +4,6 @@ A pool evicts once its usage exceeds ``evict_high``, so the demand must fit belo
 is headroom for new values; without it, writes fail.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Sequence

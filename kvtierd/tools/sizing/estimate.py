@@ -1,7 +1,5 @@
 """Computes what ``kvtierctl size`` shows: first the bytes per token, then the pool for a demand or a trace."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -4,8 +4,6 @@
 hold the same heads (or MLA's one latent) on several cards store it once (vLLM Ascend: one card of each group writes).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 from collections.abc import Sequence

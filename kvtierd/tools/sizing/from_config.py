@@ -5,8 +5,6 @@ Keys and values: ``2 x layers x key-value heads x size of a head x bytes of an e
 state per block into the pool. What is not known is an error, never a guess.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import re

@@ -1,7 +1,5 @@
 """Computes bytes per token from an engine's log or metrics, as parsed by the engine drivers. No I/O."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 from collections.abc import Mapping

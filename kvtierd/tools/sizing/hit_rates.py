@@ -1,7 +1,5 @@
 """Converts a hit curve to hit rate by pool size in bytes, with its knee and sampling error."""
 
-from __future__ import annotations
-
 import bisect
 import dataclasses
 from typing import TYPE_CHECKING, Final

@@ -3,8 +3,6 @@
 The engine's capacity is that of its smallest worker, as in vLLM.
 """
 
-from __future__ import annotations
-
 import functools
 import math
 import re

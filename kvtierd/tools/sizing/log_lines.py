@@ -1,7 +1,5 @@
 """Finds lines in a log, takes off what log collectors wrap around them, and tells who wrote them. No I/O."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import re

@@ -1,7 +1,5 @@
 """Groups the lines of one container or unit into engine starts, by process names and pids. No I/O."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import re

@@ -1,7 +1,5 @@
 """Plots hit rate against pool size."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Final
 

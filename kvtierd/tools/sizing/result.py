@@ -1,7 +1,5 @@
 """The result of ``kvtierctl size``, and its JSON."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from pathlib import Path

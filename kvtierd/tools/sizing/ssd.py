@@ -5,8 +5,6 @@ evicts the least recently used value, but the SSD the oldest, so the LRU curve d
 not depend on the size of the values.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import math

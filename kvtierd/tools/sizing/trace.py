@@ -7,8 +7,6 @@ Each question of a conversation is one request whose prompt includes the history
 approximated: a message is its role, a line break and its text. A captured request comes with its history as one message.
 """
 
-from __future__ import annotations
-
 import array
 import dataclasses
 import hashlib

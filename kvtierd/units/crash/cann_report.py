@@ -1,7 +1,5 @@
 """Collects what CANN and torch_npu print about an error. Pure."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -5,8 +5,6 @@ After a failed start, fatal patterns are searched for in the last ``START_LINES`
 survived its older lines, so only its last ``RECENT_LINES`` are searched. A failed start also names MemCache's first error.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 from collections.abc import Iterator, Sequence

@@ -6,8 +6,6 @@ counts only once the engine's driver has seen the *sign*, a line that announces 
 probably survived is named only for want of a better one, after the words "before that".
 """
 
-from __future__ import annotations
-
 from typing import Final, NamedTuple
 
 from kvtierd.units.crash.cann_report import CannReport

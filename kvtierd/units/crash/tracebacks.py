@@ -3,8 +3,6 @@
 Memory is bounded, and the work for a line depends only on its length.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import enum
 import re

@@ -1,7 +1,5 @@
 """Tells a unit's own output from the text of its clients, as far as the lines themselves can. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Final

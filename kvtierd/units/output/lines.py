@@ -1,7 +1,5 @@
 """Takes a line of an engine's output apart: who wrote it, at which level, and what it says. Pure."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

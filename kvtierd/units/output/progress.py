@@ -3,8 +3,6 @@
 A start's deadline counts from its last progress, so that a long first compilation is not ended half-way.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Sequence

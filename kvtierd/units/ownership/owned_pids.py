@@ -1,7 +1,5 @@
 """Finds the processes of all units without asking the daemon, from shim records and systemd's files."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator, Sequence

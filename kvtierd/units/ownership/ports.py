@@ -6,8 +6,6 @@ An engine's command may be the user's own script around ``docker run``. Its list
 and cannot be traced to the unit, so it is accepted on the evidence that ``_is_wrapped_container`` describes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Finds the processes of a unit, on the host or in its container. Blocking: call it in a thread."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from kvtierd.base.processes import SHIM_NAME

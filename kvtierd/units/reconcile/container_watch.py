@@ -4,8 +4,6 @@ The wrapper removes its container unless it is killed. Then the daemon does, and
 done: stopped means that the container is gone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Callable, Coroutine

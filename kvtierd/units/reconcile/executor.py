@@ -1,7 +1,5 @@
 """Starts, stops and kills units, and restarts them in place."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The supervisor's record of one unit: specification, status and running tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 

@@ -1,7 +1,5 @@
 """Schedules the probes of units: often during a start, less often once ready, never two at a time for one unit."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Mapping

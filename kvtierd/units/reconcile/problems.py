@@ -1,7 +1,5 @@
 """The problems that degrade units, apart from failed probes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

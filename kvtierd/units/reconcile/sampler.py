@@ -1,7 +1,5 @@
 """Reads the facts about a unit: its process, its container, its last lines and who holds its ports."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

@@ -3,8 +3,6 @@
 The file also names the release that has started the unit, for ``kvtierd.daemon.unit_releases``.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

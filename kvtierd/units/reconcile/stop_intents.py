@@ -1,7 +1,5 @@
 """Stores which units the operator stopped. Survives a daemon restart, but not a reboot if the directory is in /run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Turns the supervisor's record of a unit into the view that the rest of the daemon reads."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from kvtierd.units.reconcile.managed_unit import ManagedUnit

@@ -5,8 +5,6 @@ unit lives only in this process, so any later daemon finds everything. Losing th
 too: a new one is put beside the unit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import contextlib

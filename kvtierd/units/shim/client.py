@@ -1,7 +1,5 @@
 """The daemon's client for shims: launch, connect, request and response, each with a deadline."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

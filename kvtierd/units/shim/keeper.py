@@ -10,8 +10,6 @@ over), ``{"do": "kill", "signal": 9}``, ``{"do": "follow"}`` (the status now and
 One thread, one loop, standard library only and little of it: there is one of these for every unit.
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import os

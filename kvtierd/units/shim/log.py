@@ -7,8 +7,6 @@ a line in the log says so once there is space again: the unit must never wait fo
 Imports little on purpose, like all of the shim.
 """
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -3,8 +3,6 @@
 Knows the files that ``log.OutputLog`` writes. Blocking: call it in a thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

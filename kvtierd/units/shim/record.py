@@ -16,8 +16,6 @@ Fields are only ever added: shims keep running through an upgrade.
 Imports little on purpose, like all of the shim.
 """
 
-from __future__ import annotations
-
 from kvtierd.base import files
 from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import SHIM_RECORD

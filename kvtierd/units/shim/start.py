@@ -12,8 +12,6 @@ neither ``subprocess`` nor ``ctypes``, which saves 1.5 MB for each unit; childre
 With ``adopt`` nothing is started: a new shim is put beside a unit whose shim was killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

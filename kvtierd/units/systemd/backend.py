@@ -5,8 +5,6 @@ bus. A unit that has ended stays with systemd until its exit has been recorded (
 one is left to be seen in ``systemctl`` until its next start. Output goes to the journal.
 """
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import contextlib

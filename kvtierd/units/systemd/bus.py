@@ -4,8 +4,6 @@ Units do not notice when the message bus goes away, and nor must the daemon: cal
 bus is back, and the listener is then notified that it may have missed signals.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 systemd runs it as root before and after a unit, by path: it uses the standard library only. Not every host has setfacl.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import struct

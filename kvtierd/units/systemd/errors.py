@@ -1,7 +1,5 @@
 """Builds the operator-facing errors of the systemd backend."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

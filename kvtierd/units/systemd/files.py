@@ -1,7 +1,5 @@
 """Finds our systemd services from transient unit files and cgroups, which needs neither D-Bus nor a daemon."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from pathlib import Path

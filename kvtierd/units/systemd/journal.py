@@ -4,8 +4,6 @@ Only what a unit's processes wrote to their streams counts as output: neither sy
 what somebody else writes under its name, since journald itself sets the fields that begin with an underscore.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

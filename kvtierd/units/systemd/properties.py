@@ -3,8 +3,6 @@
 Property names and types are those of ``org.freedesktop.systemd1.Unit`` and ``.Service`` (systemd 243 and later).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import glob
 import os

@@ -7,8 +7,6 @@
 it for each command of the service, also at a stop or a ``systemctl restart``, so it stays until the unit is forgotten.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Tracks the systemd state of one daemon's units: read over D-Bus and updated by signals."""
 
-from __future__ import annotations
-
 import asyncio
 import builtins
 import contextlib

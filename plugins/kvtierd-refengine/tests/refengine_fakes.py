@@ -1,7 +1,5 @@
 """A pool in memory that fails on demand, and helpers shared by the tests."""
 
-from __future__ import annotations
-
 import ctypes
 import threading
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Nothing from the pool is used unless it is exactly the block asked for."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

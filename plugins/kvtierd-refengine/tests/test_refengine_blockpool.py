@@ -1,7 +1,5 @@
 """The L1 cache: references, eviction order, sharing, hashes."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from hypothesis import given

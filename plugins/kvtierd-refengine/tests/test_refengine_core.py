@@ -1,7 +1,5 @@
 """The scheduler: where prompts' tokens come from, turns, limits, and that every block comes back."""
 
-from __future__ import annotations
-
 import dataclasses
 import queue
 import threading

@@ -1,7 +1,5 @@
 """The plugin as kvtierd sees it: found by entry point, launches, refuses, reads metrics."""
 
-from __future__ import annotations
-
 import math
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A call that hangs costs its limit once, then nothing."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

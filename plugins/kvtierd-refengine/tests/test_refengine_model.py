@@ -1,7 +1,5 @@
 """The same numbers come out, to the bit, wherever a prefix came from."""
 
-from __future__ import annotations
-
 import numpy as np
 import pytest
 from kvtierd_refengine.model import PRESETS, FloatArray, Model, ModelConfig

@@ -1,7 +1,5 @@
 """The process: starts, stops, and says why it cannot."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

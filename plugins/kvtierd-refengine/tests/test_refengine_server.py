@@ -1,7 +1,5 @@
 """The HTTP side, through real sockets, with a tiny model."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json

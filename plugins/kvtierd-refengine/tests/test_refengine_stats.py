@@ -1,7 +1,5 @@
 """The log line is vLLM's, to the character."""
 
-from __future__ import annotations
-
 from kvtierd_refengine.stats import EngineStats, HitRate, Load, PromptTokens
 from prometheus_client import generate_latest
 

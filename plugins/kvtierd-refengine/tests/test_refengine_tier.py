@@ -1,7 +1,5 @@
 """L3 over a pool that fails in every way a pool can: the engine gets good blocks or none."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -12,8 +12,6 @@ this environment.
 Exit status: 0 the environment is there; 2 wrong usage; 3 it cannot be had here. Only the standard library is used.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

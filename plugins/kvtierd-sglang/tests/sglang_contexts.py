@@ -1,7 +1,5 @@
 """What the tests of this plugin share: a context as the planner makes it, and the recorded engine output."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

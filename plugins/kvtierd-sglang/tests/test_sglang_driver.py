@@ -1,7 +1,5 @@
 """The driver as the planner asks it: command line, environment, tiers by role, what it refuses."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

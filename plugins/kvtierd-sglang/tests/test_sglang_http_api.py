@@ -1,7 +1,5 @@
 """Answers of SGLang's HTTP API: the proving token, and which tier served the prompt."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Log lines: real ones, the shapes of other releases, and whatever stands around them."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

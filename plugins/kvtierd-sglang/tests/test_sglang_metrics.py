@@ -1,7 +1,5 @@
 """Metrics: the recorded scrapes, absent sources, other releases' labels, several ranks."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

@@ -3,8 +3,6 @@
 ``UPDATE_GOLDENS=1 pytest plugins/kvtierd-sglang/tests/test_sglang_plans.py`` writes them anew: read the difference.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The host's L2 budget becomes --hicache-size: GB of 10^9 bytes, whole, for each rank."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

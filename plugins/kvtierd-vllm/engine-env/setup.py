@@ -17,8 +17,6 @@ Exit status: 0 the environment is there; 2 wrong usage; 3 it cannot be had here 
 Python without wheels, no room on the disk). Only the standard library is used.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import os

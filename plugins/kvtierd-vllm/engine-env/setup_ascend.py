@@ -18,8 +18,6 @@ An engine with ``ASCEND_STAND_INS`` in its environment takes them from that dire
 Exit status: 0 the environment is there; 2 wrong usage; 3 it cannot be had here.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """The driver vllm-ascend: arguments, versions, what it refuses and why."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from importlib import metadata

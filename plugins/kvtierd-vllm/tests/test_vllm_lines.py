@@ -1,7 +1,5 @@
 """Log lines of vLLM: every known shape, and each of them under what a log does to lines."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """vLLM's /metrics: the real ones, several engines, older versions, broken answers."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The engine commands that come out of the examples: against the practice guide, and against the golden files."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

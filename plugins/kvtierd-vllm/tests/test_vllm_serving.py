@@ -1,7 +1,5 @@
 """What every vLLM has in common, apart from its metrics and its log."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

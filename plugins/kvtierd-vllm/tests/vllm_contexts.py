@@ -1,7 +1,5 @@
 """Contexts as the planner makes them, and what a launch says, for the driver tests."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -3,8 +3,6 @@
 Run this file to write them anew, then read the difference: it is what operators will get.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which nodes could reach each other, and when."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 

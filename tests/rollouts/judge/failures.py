@@ -1,7 +1,5 @@
 """The changes that have failed, and which nodes know of them."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from tests.rollouts.judge.wishes import NOTICE_SECONDS

@@ -1,7 +1,5 @@
 """Takes all that happens in a run, and checks the invariants at each stop and start of a unit."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import math

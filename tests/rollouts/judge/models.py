@@ -1,7 +1,5 @@
 """Invariant 15: how many models of one host restart with one change."""
 
-from __future__ import annotations
-
 MAX_SIDE_BY_SIDE = 4
 
 

@@ -1,7 +1,5 @@
 """Invariants 4 and 10: what is still to be done when the faults have stopped."""
 
-from __future__ import annotations
-
 from tests.rollouts.world.runs import service_of
 
 

@@ -1,7 +1,5 @@
 """Invariants 11 to 14, 16 and 17: which revision each host's main file gets, and when."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import errno

@@ -1,7 +1,5 @@
 """Invariants 8 and 9: the status is not green while a model's clients all fail, and no outage is made up."""
 
-from __future__ import annotations
-
 import asyncio
 
 from kvtierd.traffic.outage import FORGET_SECONDS

@@ -1,7 +1,5 @@
 """Invariant 1: which engines are down for a planned stop at one time."""
 
-from __future__ import annotations
-
 # An engine that has not come back by then waits for something else, such as the pool, and may have lost its turn.
 LONGEST_TURN_SECONDS = 60.0
 DRAIN_SECONDS = 3.0  # of an idle engine

@@ -1,7 +1,5 @@
 """What the operator has asked of each unit, and has allowed."""
 
-from __future__ import annotations
-
 import dataclasses
 
 # A daemon takes this long at most to see that a run serves.

@@ -1,7 +1,5 @@
 """The processes of one host, behind the interface ``UnitBackend``."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 

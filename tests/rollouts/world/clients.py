@@ -1,7 +1,5 @@
 """The clients of each model, a scanner, and what gateway and engines count of them."""
 
-from __future__ import annotations
-
 import collections
 import itertools
 import json

@@ -1,7 +1,5 @@
 """The plugin of the simulated engine, which behaves as vllm-ascend does where restarts are concerned."""
 
-from __future__ import annotations
-
 import json
 
 from kvtierd.base.foreign import DeadlineCalls

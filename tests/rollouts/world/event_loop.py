@@ -3,8 +3,6 @@
 A killed process's loop is never run again, so none of its ``finally`` blocks runs, as after SIGKILL.
 """
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextvars

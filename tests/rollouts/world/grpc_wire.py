@@ -1,7 +1,5 @@
 """Stands in for ``grpc.aio``. Messages are serialized and take time, and the real stubs and servicers handle them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """One host: its files, its processes, and the real daemon that runs on it."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -1,7 +1,5 @@
 """Gives a host the poorest ``changes.json`` that an upgrade can meet: later releases keep 0.4.0's records of changes."""
 
-from __future__ import annotations
-
 import json
 
 _ATTEMPT_FIELDS = ("id", "node", "unit", "stage", "services", "revision", "change", "cause", "serves_with")

@@ -5,8 +5,6 @@ and from there they reach every engine with the same weights whose endpoint pass
 of a run cleans an engine, and only a purge or the loss of all holders cleans the pool.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 

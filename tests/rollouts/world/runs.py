@@ -1,7 +1,5 @@
 """One run of a unit: what it was started with, and what has become of it."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import re

@@ -3,8 +3,6 @@
 A hook cannot be removed, so each run has a process of its own.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

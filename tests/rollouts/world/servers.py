@@ -1,7 +1,5 @@
 """What the units of a host answer over HTTP."""
 
-from __future__ import annotations
-
 import asyncio
 from urllib.parse import urlsplit
 

@@ -1,7 +1,5 @@
 """A host as its daemon reaches it: clock, event loop, programs, and the functions marked ``system_call``."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import functools

@@ -1,7 +1,5 @@
 """Puts the hosts, the network and the pool together, and keeps the trace."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import itertools

@@ -1,7 +1,5 @@
 """A queueing model of an engine with a pool, scraped every second. Its counters move when vLLM's or SGLang's do."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import math

@@ -1,7 +1,5 @@
 """``python -m tests.sim.benefit.run``: the verdict on scripted traffic, against the same requests without a pool."""
 
-from __future__ import annotations
-
 import argparse
 import collections
 import dataclasses

@@ -1,7 +1,5 @@
 """A selection of the scripted cases; ``make search`` and ``python -m tests.sim.benefit.run`` run them all."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -1,7 +1,5 @@
 """``python -m tests.sim.pool.gains``: each rule for the pool, switched off and on; exits 1 if one gains nothing."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import statistics

@@ -6,8 +6,6 @@ a periodic check. The eviction removes a number of keys, not of bytes, the least
 that leaves takes its values along. Leases, fragmentation and the evictions that cure fragmentation are not modelled.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 

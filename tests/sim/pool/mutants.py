@@ -3,8 +3,6 @@
 Each mutant must violate an invariant in its scenario; a surviving mutant shows an untested safeguard.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from unittest import mock

@@ -1,7 +1,5 @@
 """``python -m tests.sim.pool.run``: compares each scenario with and without the decider; exits 1 on a violation."""
 
-from __future__ import annotations
-
 import argparse
 import dataclasses
 import sys

@@ -1,7 +1,5 @@
 """Traffic patterns and faults, each with the required gain in hit rate and the allowed number of actions."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import itertools

@@ -1,7 +1,5 @@
 """The decider in the loop with a modelled pool: it converges, does not flap, and beats doing nothing."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.sim.pool.gains import CLAIMS, measure

@@ -3,8 +3,6 @@
 What an action costs in time is modelled, and what it costs in keys.
 """
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import hashlib

@@ -1,7 +1,5 @@
 """Tests that run inside a guest which ``tests/systemd`` boots; elsewhere they are skipped."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path

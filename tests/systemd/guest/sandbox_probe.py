@@ -3,8 +3,6 @@
 Run as the service's main process; prints one JSON object: probe -> "" when it did what it should, else what happened.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import json

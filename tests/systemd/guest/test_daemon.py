@@ -1,7 +1,5 @@
 """The daemon as a service of a real systemd, with the real MetaService, pool holder and the reference engine under it."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

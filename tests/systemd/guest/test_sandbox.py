@@ -1,7 +1,5 @@
 """The sandbox of kvtierd.service lets the daemon do its work and nothing else, each thing tried from inside of it."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

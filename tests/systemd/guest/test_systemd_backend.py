@@ -1,7 +1,5 @@
 """The systemd backend beyond what every backend must do: other people's units, and systemd, bus and journal going away."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """http_request over mutual TLS, against a real server: the name, both certificates, and what goes wrong."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import ssl

@@ -1,7 +1,5 @@
 """Stored files: versions, fields of later releases, damage."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import re

@@ -1,7 +1,5 @@
 """What the tests of kvtierctl size share."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

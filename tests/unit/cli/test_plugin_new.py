@@ -1,7 +1,5 @@
 """kvtierctl plugin new, and what it writes; kvtierctl plugins."""
 
-from __future__ import annotations
-
 import importlib.metadata
 import json
 import os

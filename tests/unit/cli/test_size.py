@@ -1,7 +1,5 @@
 """kvtierctl size: the exact forms, what is said to people, and what is refused."""
 
-from __future__ import annotations
-
 import http.server
 import json
 import random

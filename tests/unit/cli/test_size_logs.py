@@ -1,7 +1,5 @@
 """kvtierctl size on logs as collectors write them, and its results when a later step fails."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

@@ -4,8 +4,6 @@ Transcripts are made of blocks: commands, a line ``----``, what came of them, an
 line that begins with ``#`` is for the reader.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import math

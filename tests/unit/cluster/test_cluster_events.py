@@ -1,7 +1,5 @@
 """The events of all nodes in one list."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Any

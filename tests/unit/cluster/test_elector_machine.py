@@ -1,7 +1,5 @@
 """Whatever comes, in whatever order: what an election must never do."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import math

@@ -1,7 +1,5 @@
 """The reaction to each gRPC status code and to cluster ids, with gRPC servers that answer with them."""
 
-from __future__ import annotations
-
 import contextlib
 
 import grpc

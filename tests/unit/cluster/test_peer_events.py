@@ -1,7 +1,5 @@
 """Events between nodes: what fits goes, the newest first of all, and nothing odd comes through."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvtierd.base.events import Event

@@ -1,7 +1,5 @@
 """When a stopping daemon asks for the long lease, and which deadline the guard gets."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -3,8 +3,6 @@
 ``KVTIERD_REWRITE=1 pytest tests/unit/cluster/test_transcripts.py`` writes the files anew; read the difference.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

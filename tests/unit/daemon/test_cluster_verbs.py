@@ -1,7 +1,5 @@
 """What operators ask of a cluster's node: who is refused and why, and in which order a switchover goes."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Any

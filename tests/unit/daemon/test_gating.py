@@ -1,7 +1,5 @@
 """What may start now, and what is said of what may not."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 from typing import Any

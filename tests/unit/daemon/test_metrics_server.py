@@ -1,7 +1,5 @@
 """The exporter of a running node: it follows the settings, and a fault costs the page and nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """What operators can ask of the policy, over a real decider and a real journal."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What the observer and the other nodes are told: ranks, room, thresholds, peers' memory, engines elsewhere."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from pathlib import Path
 from typing import Any

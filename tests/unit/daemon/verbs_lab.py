@@ -1,7 +1,5 @@
 """The cluster's verbs on a node without processes."""
 
-from __future__ import annotations
-
 import functools
 from pathlib import Path
 from typing import Any

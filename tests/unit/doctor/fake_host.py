@@ -1,7 +1,5 @@
 """One check over a made-up host: files below a directory, an inventory and a plan as values, commands as recordings."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

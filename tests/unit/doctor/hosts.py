@@ -15,8 +15,6 @@ and ``NAME.expected.json``: check id -> [severity, found]. ``python -m tests.uni
 anew; read the difference before you commit it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import json

@@ -1,7 +1,5 @@
 """The C source, called through ctypes as MemFabric calls it."""
 
-from __future__ import annotations
-
 import ctypes
 import shlex
 import shutil

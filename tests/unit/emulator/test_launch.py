@@ -1,7 +1,5 @@
 """The launcher, against the real kernel: what a launched command sees, and that the host sees nothing of it."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Batched accounting cannot be told from accounting for each frame at once, and its backlog is bounded."""
 
-from __future__ import annotations
-
 import copy
 import random
 import struct

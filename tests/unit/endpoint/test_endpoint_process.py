@@ -1,7 +1,5 @@
 """The endpoint as a process, between scripted clients and a fake MetaService that speaks the recorded frames."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Calls that are held in a switchover: on one link, and in endpoint processes before fake MetaServices."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from unittest.mock import AsyncMock

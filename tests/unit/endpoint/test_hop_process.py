@@ -1,7 +1,5 @@
 """Endpoints of several nodes as processes, with certificates, before a fake MetaService on node-a's loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import struct

@@ -1,7 +1,5 @@
 """Who is not let in through the port for peers, and what is said of it. The other side is scripted here."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

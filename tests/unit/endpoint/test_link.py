@@ -1,7 +1,5 @@
 """Transcripts of the connection state machine: events in, actions out, a clock that only the test moves."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

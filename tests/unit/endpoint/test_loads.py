@@ -1,7 +1,5 @@
 """Loads that wait, and when a drain is complete. A client that recomputes is the control: it gets the miss."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from kvtierd.endpoint.peers.names import certificate_names, dns_names, matches_node

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from kvtierd.endpoint.clients import ClientCounters
 from kvtierd.endpoint.peers.counters import MAX_LOGGED_REFUSALS, HopRefusals, PeerCounters, peer_status_row
 

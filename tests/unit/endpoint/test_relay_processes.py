@@ -1,7 +1,5 @@
 """A master with two relay processes. The test plays node-b's endpoint."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import os

@@ -1,7 +1,5 @@
 """The dead client's questions are answered in its place."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 import pytest
 
 from kvtierd.endpoint.relay.store_handshake import StoreHandshake

@@ -1,7 +1,5 @@
 """The counters of real engines, the tracker's life cycle, and the advice."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Asking engines: the reference engine is a real one that reads its arguments with argparse."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import sys

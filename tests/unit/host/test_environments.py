@@ -1,7 +1,5 @@
 """Reading CANN's scripts with a real bash, and what stands in when that fails."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """The one line in a hosts file: nothing else changes, others' lines are left alone, mounted files are written in place."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """Reserve, release, crashes, operators and other programs in any order: what must hold after each step."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The files that MemCache's TLS reads: real files with the modes that it wants, from originals that have others."""
 
-from __future__ import annotations
-
 import stat
 from pathlib import Path
 

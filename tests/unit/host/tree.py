@@ -1,7 +1,5 @@
 """Builds the files of a made-up host below a directory."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

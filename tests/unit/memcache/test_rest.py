@@ -1,7 +1,5 @@
 """MetaClient against a server that answers exactly the given bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

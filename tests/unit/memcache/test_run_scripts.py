@@ -1,7 +1,5 @@
 """The scripts that run in the engine's interpreter, with a stand-in for memcache_hybrid. The real one: tests/e2e."""
 
-from __future__ import annotations
-
 import ast
 import os
 import signal

@@ -1,7 +1,5 @@
 """Hints are followed literally: the file must then pass and mean what was meant."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 

@@ -1,7 +1,5 @@
 """An emulated node and its settings, for tests of applying plans."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """What actions have changed, on disk: kept, taken back, and set aside when it cannot be read."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from kvtierd.node.stores.adjustments import adjustments_file, read_adjustments, write_adjustments

@@ -1,7 +1,5 @@
 """What an action changes beside the settings becomes part of the plan in force, or leaves everything as it was."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Looking at this host: who has a time limit is not kept waiting by an engine that is asked for its options."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The homes of units: made before a start, and bounded without loss of weights or of files in use."""
 
-from __future__ import annotations
-
 import os
 import stat
 

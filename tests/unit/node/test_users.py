@@ -1,7 +1,5 @@
 """Units of other users: root writes only where nobody else can, follows none of their links, runs none of their programs."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

@@ -1,7 +1,5 @@
 """What actions have changed beside the settings, in the plan: thresholds, and pool holders that were added."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, AddedHolder, Adjustments

@@ -1,7 +1,5 @@
 """What an engine would say to a command line, by its profile."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

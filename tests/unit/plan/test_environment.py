@@ -1,7 +1,5 @@
 """The environment, home and working directory of units, from what the host or the image answered."""
 
-from __future__ import annotations
-
 import pytest
 
 from kvtierd.host.software.interpreters import probe_interpreter

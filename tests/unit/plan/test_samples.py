@@ -1,7 +1,5 @@
 """Samples by name: what counts as one, its labels, and agreement with prometheus-client's parser."""
 
-from __future__ import annotations
-
 import math
 from pathlib import Path
 

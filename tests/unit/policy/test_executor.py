@@ -1,7 +1,5 @@
 """Every action: done and seen to work, undone, half done, out of time, cut off; here and on another node."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """Adding and removing pool holders: ready or undone, and what could not be undone is said."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

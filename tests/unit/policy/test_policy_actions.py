@@ -1,7 +1,5 @@
 """What actions do to a node: by the operators' ways, each bounded."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Look, decide, act: what of a decision is done, said or held back, and what outlives the daemon."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import json

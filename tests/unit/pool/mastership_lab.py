@@ -1,7 +1,5 @@
 """A node without processes that can become the master."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any

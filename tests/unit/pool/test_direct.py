@@ -1,7 +1,5 @@
 """Clients without endpoints: files and hosts file of a node led to another master, and real processes looked at."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

@@ -1,7 +1,5 @@
 """Who is asked for which step of a drain, and what happens when one cannot take it."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import os

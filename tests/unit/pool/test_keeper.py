@@ -1,7 +1,5 @@
 """The shell around the tier's machine: what a purge that fails says, and how long a quiesce waits."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from unittest.mock import AsyncMock

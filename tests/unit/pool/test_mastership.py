@@ -1,7 +1,5 @@
 """The cluster's part of the loop: duties carried out on a supervisor and an endpoint that only write down what is said."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Whose sockets count when the MetaService is in a container."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """What a node has to do: one rule a test, and that nothing unsafe ever comes out, whatever is seen."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

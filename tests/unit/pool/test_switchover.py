@@ -1,7 +1,5 @@
 """The steps of a switchover: their order, and that nothing is served after one has failed."""
 
-from __future__ import annotations
-
 import functools
 from unittest.mock import AsyncMock
 

@@ -1,7 +1,5 @@
 """[observe]: where the exporter may listen."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

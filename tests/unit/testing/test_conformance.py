@@ -1,7 +1,5 @@
 """Every installed driver conforms; every broken one is caught, by the check that should catch it."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

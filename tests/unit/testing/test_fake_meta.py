@@ -1,7 +1,5 @@
 """FakeMetaService agrees with the recorded answers of the real one, as kvtierd.memcache.rest reads them."""
 
-from __future__ import annotations
-
 import http.client
 import json
 from pathlib import Path

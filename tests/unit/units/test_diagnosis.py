@@ -1,7 +1,5 @@
 """The cause of an end is found in real engines' output, and only what a retry cannot mend is fatal."""
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 

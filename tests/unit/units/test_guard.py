@@ -1,7 +1,5 @@
 """The guard: a process that is killed at its deadline, whoever else is frozen or gone."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

@@ -1,5 +1,3 @@
-from __future__ import annotations
-
 from pathlib import Path
 
 from kvtierd.base.state_formats import STOPPED_BY_OPERATOR

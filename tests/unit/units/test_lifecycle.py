@@ -1,7 +1,5 @@
 """One rule, one test. ``Story`` plays passes against the state machine like the supervisor does."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -1,7 +1,5 @@
 """Whatever happens, in whatever order: the rules that must never be broken."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

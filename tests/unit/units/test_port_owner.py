@@ -1,7 +1,5 @@
 """Whose listener it is, with real sockets and processes."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Which line tells something, and what counts as progress."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The shim stays small because of what it does not import."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

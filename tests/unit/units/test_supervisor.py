@@ -1,7 +1,5 @@
 """The shell around the state machine, with a backend and a clock that tests move by hand."""
 
-from __future__ import annotations
-
 import asyncio
 import collections
 import contextlib

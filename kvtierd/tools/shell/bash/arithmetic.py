@@ -1,7 +1,5 @@
 """Calculates with whole numbers as ``$((...))`` does."""
 
-from __future__ import annotations
-
 import ast
 import operator
 import re

@@ -1,7 +1,5 @@
 """What bash's own commands do to its variables, options and directory."""
 
-from __future__ import annotations
-
 import posixpath
 import re
 from collections.abc import Callable, Mapping, Sequence

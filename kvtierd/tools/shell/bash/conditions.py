@@ -1,7 +1,5 @@
 """Decides the tests that compare texts and numbers of the script. ``None`` is the answer to all others."""
 
-from __future__ import annotations
-
 import fnmatch
 import operator
 import re

@@ -1,7 +1,5 @@
 """Puts the values of variables into words, and splits the result as bash does."""
 
-from __future__ import annotations
-
 import enum
 import posixpath
 import re

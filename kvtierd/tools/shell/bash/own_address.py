@@ -1,7 +1,5 @@
 """Works out what ``hostname -I`` prints, and the filters with which a script picks one address from that. Pure."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Final

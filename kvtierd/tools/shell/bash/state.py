@@ -4,8 +4,6 @@ A state never changes, so a subshell or a branch simply goes on from the same on
 keeps what they agree on and puts a mark in place of the rest.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import Final, NamedTuple

@@ -3,8 +3,6 @@
 People import what they have pasted from guides, so Markdown's fences, a stray ``)`` or a missing ``fi`` are passed over.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

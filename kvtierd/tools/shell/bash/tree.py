@@ -1,7 +1,5 @@
 """A script as it is written, before any variable has a value."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple

@@ -1,7 +1,5 @@
 """Parses one word of a script: quotes, escapes and what begins with a dollar sign."""
 
-from __future__ import annotations
-
 import abc
 import re
 from typing import Final

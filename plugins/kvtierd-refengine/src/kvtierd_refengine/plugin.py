@@ -4,8 +4,6 @@ A plugin consists of an entry point in the group ``kvtierd.plugins`` that names 
 and a driver that turns a context into a launch and a scrape into an observation. Drivers use no I/O and no clock.
 """
 
-from __future__ import annotations
-
 import difflib
 import json
 import re

@@ -1,7 +1,5 @@
 """kvtierd's plugin for SGLang. It does not import SGLang."""
 
-from __future__ import annotations
-
 from typing import Final
 
 __version__: Final = "0.8.0"

@@ -1,7 +1,5 @@
 """Works out which of the visible cards SGLang's ranks take."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvtierd.plugin_api import Remarks

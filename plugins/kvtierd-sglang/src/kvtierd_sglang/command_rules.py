@@ -3,8 +3,6 @@
 Sources: SGLang's arguments (0.5.23 and 1.0.1), the README of its npu_memcache storage, and the issues that a rule names.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Final
 

@@ -1,7 +1,5 @@
 """The driver ``sglang-cpu``: the real SGLang on a CPU, for development and tests, with files as L3."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 

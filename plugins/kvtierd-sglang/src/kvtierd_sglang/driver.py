@@ -1,7 +1,5 @@
 """The driver ``sglang``: SGLang on Ascend, with MemCache as the L3 of its hierarchical cache."""
 
-from __future__ import annotations
-
 import dataclasses
 import ipaddress
 from collections.abc import Mapping

@@ -5,8 +5,6 @@ leaves it out, a list becomes several values, a table JSON. SGLang's parser acce
 name that abbreviates one of kvtierd's flags is refused like the flag itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import json

@@ -1,7 +1,5 @@
 """Builds requests for SGLang's HTTP API and parses the responses: readiness, tokens per tier, flushing."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any, Final

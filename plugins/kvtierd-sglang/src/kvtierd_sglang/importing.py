@@ -1,7 +1,5 @@
 """Converts an SGLang command to settings, for ``kvtierctl import``. No I/O."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any, Final

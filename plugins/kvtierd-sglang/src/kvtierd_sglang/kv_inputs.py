@@ -1,7 +1,5 @@
 """Finds what decides SGLang's KV among its flags. The keys of ``npu_memcache`` have only the tokens and a rank."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 from collections.abc import Mapping

@@ -6,8 +6,6 @@ own text is there too, so a cut line gives ``None`` and never a shorter number. 
 engine's value is the smallest over the ranks.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

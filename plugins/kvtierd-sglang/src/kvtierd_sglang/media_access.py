@@ -1,7 +1,5 @@
 """Keeps an SGLang from fetching URLs and opening files for its clients, unless the operator has named the domains."""
 
-from __future__ import annotations
-
 from importlib import resources
 from typing import Final
 

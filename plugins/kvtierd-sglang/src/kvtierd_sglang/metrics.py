@@ -8,8 +8,6 @@ below is asked for what the tiers above did not have. Gauges come once for each 
 (``dp_rank``) has its own requests, L1 and L2, which are added up.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final

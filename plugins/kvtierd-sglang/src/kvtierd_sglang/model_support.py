@@ -4,8 +4,6 @@ The plugin's README has this as a table. SGLang keeps the layers with a sliding 
 ``npu_memcache`` cannot store. Sources: that back end, ``configs/model_config.py`` and ``arg_groups/`` of 0.5.23 and 1.0.1.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvtierd.plugin_api import ModelCache, PoolSupport, version_of

@@ -1,7 +1,5 @@
 """Plans the plugins ``key_patch`` and ``copy_patch``, and brings them to the engine."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from importlib import resources
 from typing import Final

@@ -1,7 +1,5 @@
 """The plugin's entry point: the drivers it brings."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvtierd.plugin_api import EngineDriver, hookimpl

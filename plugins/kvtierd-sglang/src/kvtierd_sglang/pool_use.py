@@ -1,7 +1,5 @@
 """Says why an SGLang engine has no use for the pool."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvtierd.plugin_api import EngineContext, version_of

@@ -5,8 +5,6 @@ It keeps 10 GiB of the host's memory back for itself. DeepSeek-V4 refuses the fl
 Releases before 0.5.23 sized every pool of a hybrid model with the whole figure (twice the memory); 0.5.23 splits it.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvtierd.plugin_api import EngineContext, ModelCache, Remarks, version_of

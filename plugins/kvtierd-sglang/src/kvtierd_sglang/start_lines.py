@@ -1,7 +1,5 @@
 """Parses the configuration that SGLang logs while it starts. No I/O."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

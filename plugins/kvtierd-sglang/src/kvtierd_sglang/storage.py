@@ -1,7 +1,5 @@
 """Renders SGLang's L3 configuration (``npu_memcache``, MetaService) and the requests that attach and detach L3."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any, Final

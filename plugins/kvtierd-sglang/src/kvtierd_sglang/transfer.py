@@ -1,7 +1,5 @@
 """Sets up the transfer backend ``ascend``, over which prefill engines hand their KV to decode engines."""
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvtierd.plugin_api import EngineContext, PrefillEngine, Remarks

@@ -3,8 +3,6 @@
 The command line names the guard, so an engine whose copy is missing does not start, and never serves without it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from importlib import resources
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """How many API servers a vLLM runs. ``vllm serve`` can run several; the API server's own module always runs one."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -4,8 +4,6 @@ vLLM takes ``max-model-len`` and ``max_model_len`` as the same option; kvtierd p
 compares the spelling with dashes. Booleans are ``--x`` and ``--no-x``, tables become JSON, lists several values.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection, Mapping

@@ -1,7 +1,5 @@
 """``vllm-ascend``: vLLM on Ascend NPUs, with MemCache through vllm-ascend's AscendStoreConnector."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any, Final

@@ -1,7 +1,5 @@
 """Builds vLLM's own part of an engine's environment. CANN's variables come from kvtierd."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Final
 

@@ -3,8 +3,6 @@
 Sources: vllm-ascend's KV pool guide, and the issues that a rule or its check in doctor names.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from typing import Final

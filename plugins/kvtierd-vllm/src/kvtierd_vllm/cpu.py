@@ -4,8 +4,6 @@ For development, tests and demonstrations. The pool needs an environment of ``en
 vllm-ascend's connector runs on a CPU. Without the pool, vLLM alone is enough.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvtierd.plugin_api import EngineContext, EngineLaunch, ProfileSource, Remarks, recorded_profile

@@ -3,8 +3,6 @@
 Sources: vllm-ascend's source of 0.13, 0.23, 0.26, 0.30.0rc2, 0.34.0 and 0.35.0rc1 and its KV pool guides.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Final
 

@@ -1,7 +1,5 @@
 """Brings one of this package's guards to an engine that cannot see kvtierd, as a general plugin of vLLM."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from importlib import resources
 from typing import Final

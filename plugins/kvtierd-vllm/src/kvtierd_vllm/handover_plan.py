@@ -3,8 +3,6 @@
 As with the pool guard, vLLM finds it through an entry point, so an engine whose copy is missing starts all the same.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvtierd.plugin_api import EngineContext, EngineLaunch, EnginePatch, Remarks

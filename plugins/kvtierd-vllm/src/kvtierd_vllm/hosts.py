@@ -4,8 +4,6 @@ An engine spans hosts by data parallelism, or with ``nnodes``. Its head has the 
 unless a load balancer in front wants a server on each host. A node's place among the engine's nodes decides its rank.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Converts a vLLM command to settings, for ``kvtierctl import``. No I/O."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 ``plan`` and ``doctor`` both go by these rules. Each has its evidence in the plugin's README.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 

@@ -1,7 +1,5 @@
 """Finds what decides a vLLM engine's KV among its arguments, as far as the keys of its connector lack it."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any, Final

@@ -4,8 +4,6 @@ Mooncake's transport on Ascend takes ports at random among 1,000 for each die of
 guide to disaggregation over several nodes). A rank whose port it has taken fails after the model has loaded.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Mapping

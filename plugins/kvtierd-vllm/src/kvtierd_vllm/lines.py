@@ -8,8 +8,6 @@ The formats are those of vLLM 0.4 to 0.32 and vllm-ascend 0.7 to 0.23 (release s
 ``tests/fixtures/engines/vllm``).
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 from collections.abc import Mapping

@@ -9,8 +9,6 @@ The pool guard reports failed loads by itself, so this is for the engines withou
 A report is the beginning of a warning or error from the files that load. Elsewhere, its words may be a client's.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

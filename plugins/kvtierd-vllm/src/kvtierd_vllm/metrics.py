@@ -6,8 +6,6 @@ engine has its own series: counters are added, the share of the cache in use is 
 vLLM exports about 700 lines and a dozen of them are read, every second, for every engine: they are found by name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Final
 

@@ -4,8 +4,6 @@ The connector's keys have the last part of that path and nothing else that could
 link that ends in their identity, unless something in it needs the real path. Then only the guard can add the identity.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any, Final

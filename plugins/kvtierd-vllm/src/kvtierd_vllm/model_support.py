@@ -4,8 +4,6 @@ The plugin's README has this as a table. Sources: the connector, ``patch_mamba_c
 vllm-ascend 0.13 to 0.35, and ``config/vllm.py`` of vLLM 0.20 to 0.30.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvtierd.plugin_api import EngineContext, ModelCache, PoolSupport, Remarks

@@ -4,8 +4,6 @@ vLLM finds the guard through an entry point on PYTHONPATH, and the command line 
 is missing or damaged starts all the same, without the pool.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """The entry point: kvtierd's drivers for vLLM."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from kvtierd.plugin_api import EngineDriver, hookimpl

@@ -4,8 +4,6 @@ A load fails when its blocks go between lookup and load. The pool guard then has
 the failure. So ``kv_load_failure_policy`` matters only for handovers, for other stores, and without the guard.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from kvtierd.plugin_api import (

@@ -1,7 +1,5 @@
 """Decides whether a vLLM engine uses the pool. Prefix caching plays no part: the connector works without it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 from urllib.parse import urlsplit

@@ -4,8 +4,6 @@ vLLM does that with one option, for a model with experts. The ranks' ports count
 process ends all ranks when one ends.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

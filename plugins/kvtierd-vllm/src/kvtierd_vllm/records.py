@@ -1,7 +1,5 @@
 """Splits a line of vLLM's log into the logger's header and the message, and finds where a client's text begins."""
 
-from __future__ import annotations
-
 import re
 from typing import Final, NamedTuple
 

@@ -5,8 +5,6 @@ earlier ones can still finish. Otherwise a burst of hits fills L1 with loaded re
 engine stays so after its clients have left. tests/engines/test_schedulers.py steps upstream's schedulers to show it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final
 

@@ -1,7 +1,5 @@
 """Driver code shared by all vLLM variants: HTTP API, metrics, log parsing, restart and stop policies."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -1,7 +1,5 @@
 """Parses the configuration that vLLM and vLLM Ascend log while they start. No I/O."""
 
-from __future__ import annotations
-
 import re
 from typing import Final
 

@@ -5,8 +5,6 @@ the connector, the role, the back end and a lookup port of the instance's own (t
 host would share a socket).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, Final, Literal
 

@@ -1,7 +1,5 @@
 """Hit rates of an LRU cache of prompt blocks: against a cache that is really kept, block by block."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """From a demand to a pool: the planner must make of the settings exactly what was printed."""
 
-from __future__ import annotations
-
 import tomllib
 
 import pytest

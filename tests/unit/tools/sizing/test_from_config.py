@@ -1,7 +1,5 @@
 """Bytes per token out of a model's configuration, for each kind of attention; what is not known is refused."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

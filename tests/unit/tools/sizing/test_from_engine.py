@@ -1,7 +1,5 @@
 """Bytes per token out of logs and metrics, read by the drivers that the plugins bring."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

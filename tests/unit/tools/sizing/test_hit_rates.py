@@ -1,7 +1,5 @@
 """The curve in bytes, its knee, and its picture."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 

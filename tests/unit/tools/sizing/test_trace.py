@@ -1,7 +1,5 @@
 """Datasets and traces as blocks: forms, order, what could be hits, and what is refused."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import random
