@@ -3,10 +3,10 @@
 from collections.abc import Hashable, Iterable
 
 
-class HeldSince(dict[Key, float]):
+class HeldSince[Key: Hashable](dict[Key, float]):
     """For each key whose condition holds, the time since which it has held without a break."""
 
-    def observe[Key: Hashable](self, holding: Iterable[Key], now_seconds: float) -> None:
+    def observe(self, holding: Iterable[Key], now_seconds: float) -> None:
         """Takes the keys whose condition holds now. New ones begin now, and all others are forgotten."""
         since_seconds = {key: self.get(key, now_seconds) for key in holding}
         self.clear()

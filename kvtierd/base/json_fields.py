@@ -15,7 +15,7 @@ import msgspec
 Text = bytes | memoryview
 """A piece of JSON in UTF-8."""
 
-Passes = Generator[None, None, T]
+type Passes[T] = Generator[None, None, T]
 """Work that yields before each pass over a text, so that its caller can let others run. ``finish`` does it at once."""
 
 MAX_MEMBERS: Final = 10_000

@@ -14,7 +14,7 @@ import dataclasses
 import functools
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from kvtierd.base.clock import boottime_seconds
 from kvtierd.errors import KvtierError
@@ -26,8 +26,6 @@ FORGET_FAILURES_SECONDS = 3600.0  # longer than every period; work that is never
 
 # The standard library's logging, because the endpoint uses this module and does without structlog.
 _log = logging.getLogger(__name__)
-_P = ParamSpec("_P")
-_T = TypeVar("_T")
 _sleepers: dict[tuple[asyncio.AbstractEventLoop, float], list[asyncio.Future[None]]] = {}
 _abandoned: set[asyncio.Future[Any]] = set()  # keeps shielded work from being garbage collected
 
@@ -121,7 +119,7 @@ def suppress_and_log(what: str, *kinds: type[Exception]) -> Iterator[None]:
         )
 
 
-def spawn[T](name: str, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+def spawn[T](name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Starts a task whose failure is logged and counted at once. The caller keeps it from being garbage collected."""
     task = asyncio.create_task(work, name=name)
     task.add_done_callback(_record_outcome)
@@ -194,7 +192,7 @@ async def wait_for_event(event: asyncio.Event, seconds: float | None) -> bool:
     return True
 
 
-async def write_in_thread[**P](write: Callable[_P, object], *args: _P.args, **kwargs: _P.kwargs) -> None:
+async def write_in_thread[**P](write: Callable[P, object], *args: P.args, **kwargs: P.kwargs) -> None:
     """Runs ``write`` in a thread. A cancelled caller goes on only when the thread has ended.
 
     A thread cannot be cancelled. Left to itself, it could replace a file that somebody has written since.
@@ -222,8 +220,8 @@ class Job:
     def busy(self) -> bool:
         return self._task is not None and not self._task.done()
 
-    def start(
-        self, work: Callable[_P, Coroutine[Any, Any, object]], *args: _P.args, **kwargs: _P.kwargs
+    def start[**P](
+        self, work: Callable[P, Coroutine[Any, Any, object]], *args: P.args, **kwargs: P.kwargs
     ) -> bool:
         """Starts ``work(*args, **kwargs)`` unless earlier work is still running. Returns whether it did."""
         if self.busy:
@@ -231,8 +229,8 @@ class Job:
         self._task = spawn(self._name, work(*args, **kwargs))
         return True
 
-    async def start_and_wait_briefly(
-        self, work: Callable[_P, Coroutine[Any, Any, object]], *args: _P.args, **kwargs: _P.kwargs
+    async def start_and_wait_briefly[**P](
+        self, work: Callable[P, Coroutine[Any, Any, object]], *args: P.args, **kwargs: P.kwargs
     ) -> None:
         """Calls ``start``, and then ``wait`` for at most ``BRIEF_WAIT_SECONDS``. Slower work goes on."""
         self.start(work, *args, **kwargs)
@@ -262,7 +260,7 @@ class BackgroundTasks:
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[object]] = set()
 
-    def start(self, name: str, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
+    def start[T](self, name: str, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Starts, keeps and returns a task whose failure is logged and counted."""
         task = spawn(name, work)
         self._tasks.add(task)
@@ -279,7 +277,7 @@ class BackgroundTasks:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
-async def run_shielded[T](name: str, work: Awaitable[_T]) -> _T:
+async def run_shielded[T](name: str, work: Awaitable[T]) -> T:
     """Awaits work that goes on if the caller is cancelled, so that a change is not left partially applied.
 
     A caller that waits gets the result or the error. After its cancellation nobody would see an error, so it is logged

@@ -42,7 +42,7 @@ WINDOW_NAMES: Final[Mapping[int, str]] = {60: "1m", 300: "5m", 3600: "1h"}
 TIER_STATES: Final = ("down", "meta_up", "pool_ready", "joinable")
 
 Labels = tuple[str, ...]
-Items = Sequence[tuple[Labels, T]]
+type Items[T] = Sequence[tuple[Labels, T]]
 Value = float | Mapping[Any, float | None] | None
 """A number, or one for each value (or tuple of values) of the metric's own labels. ``None`` is unknown."""
 
@@ -94,7 +94,7 @@ class Metric[T]:
         return "counter" if self.name.endswith("_total") else "gauge"
 
 
-class AgeMetric(Metric[T]):
+class AgeMetric[T](Metric[T]):
     """A metric that exports how long ago ``value`` was."""
 
 

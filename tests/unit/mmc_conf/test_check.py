@@ -1,10 +1,10 @@
 import time
-from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvtierd.base import memcache_home
 from kvtierd.errors import ConfError
 from kvtierd.mmc_conf.check import check_local, check_meta
 from kvtierd.mmc_conf.parse import MAX_PROBLEMS
@@ -326,8 +326,7 @@ def test_the_problem_as_json() -> None:
 
 
 def test_the_samples_in_the_wheel_are_fine() -> None:
-    mmc = pytest.importorskip("memcache_hybrid", reason="the MemCache wheel is not installed")
-    config = Path(mmc.__file__).parent / "config"
+    config = memcache_home.SITE_PACKAGES / "memcache_hybrid/config"
     assert check_meta((config / "mmc-meta.conf").read_bytes(), "1.3.0") == ()
     assert check_local((config / "mmc-local.conf").read_bytes(), "1.3.0") == ()
 

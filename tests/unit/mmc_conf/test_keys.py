@@ -1,4 +1,5 @@
 import json
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ from kvtierd.mmc_conf.keys import CONF_KEYS
 from kvtierd.mmc_conf.keyspec import FileKind, ValueType
 from kvtierd.mmc_conf.lookup import find_key_spec, nearest_key, supported_key_specs
 from kvtierd.mmc_conf.versions import KNOWN_VERSIONS, MmcVersion, resolve_version
+from tests.support.interpreters import MEMCACHE_PYTHON
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "mmc_conf"
 V = {text: resolve_version(text) for text in ("1.0.0", "1.0.4", "1.1.0", "1.1.6", "1.2.0", "1.2.1", "1.3.0")}
@@ -128,21 +130,29 @@ def test_the_nearest_key(wrong: str, right: str | None) -> None:
     assert nearest_key(wrong, "meta", V["1.3.0"]) == right
 
 
+PRINT_ATTRIBUTES = """
+import json, sys, memcache_hybrid
+instance = getattr(memcache_hybrid, sys.argv[1])()
+values = {name: getattr(instance, name) for name in dir(instance) if not name.startswith("_")}
+print(json.dumps({name: type(value).__name__ for name, value in values.items() if not callable(value)}))
+"""
+
+
+@pytest.mark.slow
 def test_attributes_of_the_installed_wheel() -> None:
     """The attribute tables against the classes themselves."""
-    mmc = pytest.importorskip("memcache_hybrid", reason="the MemCache wheel is not installed")
     for class_name, table in (("MetaConfig", META_ATTRIBUTES), ("LocalConfig", STORAGE_ATTRIBUTES)):
-        instance = getattr(mmc, class_name)()
-        real = {n for n in dir(instance) if not n.startswith("_") and not callable(getattr(instance, n))}
+        printed = subprocess.check_output([MEMCACHE_PYTHON, "-c", PRINT_ATTRIBUTES, class_name], text=True)
+        real = json.loads(printed.splitlines()[-1])
         ours = {
             n
             for n, a in table.items()
             if a.is_known_in(V["1.3.0"]) and (a.spec is not None or n == "lru_type")
         }
-        assert ours == real
+        assert ours == real.keys()
         for name in ours:
             expected = {"integer": int, "boolean": bool, "string": str}[table[name].types[0]]
-            assert type(getattr(instance, name)) is expected
+            assert real[name] == expected.__name__
 
 
 @pytest.mark.parametrize(

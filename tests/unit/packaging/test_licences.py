@@ -7,6 +7,7 @@ import pytest
 from kvpack import closure, licences, offline, stage, wheels
 from kvpack.licences import MissingLicenceError
 
+from kvtierd.memcache.install import LOCK as MEMCACHE_LOCK
 from tests.support.mentions import Mentions
 
 ROOT = Path(__file__).parents[3]
@@ -87,8 +88,8 @@ def test_a_release_gets_the_added_texts_and_stops_at_a_wheel_without_any(tmp_pat
 @pytest.mark.parametrize("distribution", CHECKED)
 def test_the_added_texts_are_for_the_locked_versions(distribution):
     name, version = distribution.split("-")
-    (entry,) = closure.read_lock_entries(ROOT / "requirements.lock", [name]).values()
-    assert f"=={version} " in entry
+    entries = closure.read_lock(ROOT / "requirements.lock") | closure.read_lock(MEMCACHE_LOCK)
+    assert f"=={version} " in entries[name.replace("_", "-")]
 
 
 @pytest.mark.parametrize("plugin", sorted(closure.OWN_DISTRIBUTIONS - {"kvtierd"}))
