@@ -12,6 +12,6 @@ class HeldSince[Key: Hashable](dict[Key, float]):
         self.clear()
         self.update(since_seconds)
 
-    def lasting[Key: Hashable](self, seconds: float, now_seconds: float) -> list[Key]:
+    def lasting(self, seconds: float, now_seconds: float) -> list[Key]:
         """Returns the keys whose condition has held for at least ``seconds``."""
         return [key for key, since_seconds in self.items() if now_seconds - since_seconds >= seconds]

@@ -24,7 +24,6 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Container, Iterator
-from typing import TypeVarTuple
 
 from kvtierd.base.tasks import wait_for_event
 from kvtierd.endpoint.clients import ClientProcess, ProcessIdentity
@@ -58,8 +57,6 @@ MAX_CARRY_SECONDS = 0.3  # then a caller has waited long enough for the MetaServ
 RECHECK_SECONDS = 0.5
 HELLO_SECONDS = 0.1  # a client of the config store sends its handshake at once
 UNKNOWN_ACCOUNT_SECONDS = 10.0  # the daemon looks into a starting container twice a second
-
-_Arguments = TypeVarTuple("_Arguments")
 
 
 class NotAdmitted(Exception):  # noqa: N818
@@ -174,8 +171,8 @@ class AdmissionControl:
             await asyncio.sleep(RETRY_SECONDS)
         return None
 
-    async def _look_up[Result](
-        self, function: Callable[[*_Arguments], Result], *arguments: *_Arguments
+    async def _look_up[*Arguments, Result](
+        self, function: Callable[[*Arguments], Result], *arguments: *Arguments
     ) -> Result:
         """Calls a function that reads /proc in the worker thread. Raises ``NotAdmitted`` if the endpoint is stopping."""
         try:

@@ -1,5 +1,6 @@
 """The table finds the methods of a component by their names, so these tests notice one that is lost or misspelt."""
 
+import annotationlib
 import difflib
 import inspect
 import re
@@ -105,7 +106,7 @@ async def test_each_method_has_the_type_that_the_table_expects(wiring):
             where = f"{name} of {component.name}"
             assert inspect.ismethod(method), where
             assert inspect.iscoroutinefunction(method) == (name == "close"), where
-            signature = inspect.signature(method)
+            signature = inspect.signature(method, annotation_format=annotationlib.Format.STRING)
             assert not signature.parameters, where
             assert re.fullmatch(RESULT_OF_METHOD[name], signature.return_annotation), where
 
