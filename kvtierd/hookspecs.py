@@ -6,6 +6,9 @@ A plugin is an ordinary distribution with an entry point in the group ``kvtierd.
     refengine = "kvtierd_refengine.plugin"
 """
 
+# Plugins' tests inspect these signatures, some of whose names are imported for type checkers only.
+from __future__ import annotations
+
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

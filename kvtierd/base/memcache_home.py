@@ -29,4 +29,4 @@ def install_command() -> str:
     if is_packaged():
         is_debian = Path("/var/lib/dpkg/info/kvtierd.list").exists()
         return f"{'apt' if is_debian else 'dnf'} reinstall kvtierd-memcache"
-    return shlex.join([sys.executable, "-m", "kvtierd.memcache.install"])
+    return shlex.join([sys.executable, "-P", "-m", "kvtierd.memcache.install"])

@@ -445,7 +445,7 @@ def _purge_command(settings: Settings, meta: UnitSpec) -> tuple[str, ...]:
     if container is not None:
         tools = make_toolchain(settings)
         python = settings.meta.python or IMAGE_PYTHON
-        command = (python, "-c", _purge_program())
+        command = (python, "-c", f"{IGNORE_WORKING_DIRECTORY}\n{_purge_program()}")
         inside = exec_argv(tools, name=container[0], variables=("MMC_LOCAL_CONFIG_PATH",), command=command)
         return (*tools.prefix, *inside)
     if meta.argv[-1].endswith("run_meta.py"):
@@ -457,4 +457,4 @@ def _purge_program() -> str:
     """Returns the purge script as text: a container from before an upgrade may have another directory mounted."""
     path = purge_script()
     source = Path(path).read_text(encoding="utf-8")
-    return f"{IGNORE_WORKING_DIRECTORY}\n__file__ = {path!r}\nexec({source!r})"
+    return f"__file__ = {path!r}\nexec({source!r})"

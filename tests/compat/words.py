@@ -1,6 +1,9 @@
 """Types, defaults and signatures of Python names as plain words that do not depend on where a name is defined."""
 
+import annotationlib
+import builtins
 import collections.abc
+import contextlib
 import enum
 import functools
 import importlib
@@ -10,6 +13,7 @@ import types
 import typing
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 MODULES = (
     "kvtierd.hookspecs",
@@ -72,13 +76,14 @@ def _importable() -> tuple[dict[Any, set[str]], dict[str, Any]]:
 
 def hints(thing: Any) -> dict[str, Any]:
     """Its annotations, also where a name is imported for type checkers only."""
-    unknown: dict[str, Any] = {}
-    while True:
-        try:
-            return typing.get_type_hints(thing, localns=unknown or None, include_extras=True)
-        except NameError as error:
-            inner = type(error.name, (), {"__module__": "kvtierd"})
-            unknown[error.name] = _importable()[1].get(error.name, inner)
+    with contextlib.ExitStack() as patches:
+        while True:
+            try:
+                return typing.get_type_hints(thing, include_extras=True)
+            except NameError as error:
+                inner = type(error.name, (), {"__module__": "kvtierd"})
+                found = _importable()[1].get(error.name, inner)
+                patches.enter_context(mock.patch.object(builtins, error.name, found, create=True))
 
 
 def plain(value: Any) -> Any:
@@ -99,7 +104,7 @@ def parameters(call: Any, known: dict[str, Any] | None = None) -> dict[str, Any]
     kinds = hints(call) if known is None else known
     found: dict[str, Any] = {}
     try:
-        signature = inspect.signature(call)
+        signature = inspect.signature(call, annotation_format=annotationlib.Format.STRING)
     except ValueError:  # an exception without an __init__ of its own
         return found
     for place, one in enumerate(signature.parameters.values()):

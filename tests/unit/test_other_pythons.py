@@ -15,6 +15,7 @@ from kvtierd.memcache.install import find_reference_engine_files
 from kvtierd.tools.load.stream import complete
 from kvtierd.workload.demo import free_ports
 from tests.support.guest import cached
+from tests.support.interpreters import write_paths
 from tests.support.waiting import PATIENCE_SECONDS, wait_until
 
 pytestmark = pytest.mark.slow
@@ -121,16 +122,13 @@ def test_the_reference_engine_answers(oldest_python, tmp_path):
     assert engine.returncode == 0
 
 
-def test_mypy_finds_nothing_of_a_later_python(tmp_path):
+def test_mypy_finds_nothing_of_a_later_python(oldest_python, tmp_path):
+    python, libraries = oldest_python
+    subprocess.run([python, "-m", "venv", "--without-pip", tmp_path / "environment"], check=True)
+    write_paths(tmp_path / "environment", libraries)
     source = copy_only(product_modules(), tmp_path / "source")
-    options = [
-        f"--python-version={OLDEST}",
-        "--config-file=",
-        "--ignore-missing-imports",
-        "--no-site-packages",
-    ]
-    options += ["--namespace-packages", "--explicit-package-bases", f"--cache-dir={tmp_path}/cache"]
-    done = subprocess.run(
-        [sys.executable, "-m", "mypy", *options, "."], cwd=source, capture_output=True, text=True
-    )
+    mypy = [sys.executable, "-m", "mypy", "--config-file=", f"--cache-dir={libraries}-mypy"]
+    mypy += [f"--python-version={OLDEST}", f"--python-executable={tmp_path}/environment/bin/python"]
+    mypy += ["--ignore-missing-imports", "--explicit-package-bases", "."]
+    done = subprocess.run(mypy, cwd=source, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout

@@ -1,5 +1,7 @@
 """An Ansible module with the steps of rollout.yml and rollback.yml on one host. ``step`` names a method of ``Host``."""
 
+from __future__ import annotations
+
 import argparse
 import json
 from pathlib import Path

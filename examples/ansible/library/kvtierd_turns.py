@@ -1,5 +1,7 @@
 """An Ansible module that divides hosts into turns. The hosts of a turn are changed together."""
 
+from __future__ import annotations
+
 from ansible.module_utils.basic import AnsibleModule
 
 

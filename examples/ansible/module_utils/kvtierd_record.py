@@ -4,6 +4,8 @@ kvtierd's own history is not enough: it switches no links, keeps only the last f
 which hosts a rollout has reached.
 """
 
+from __future__ import annotations
+
 import dataclasses
 import json
 import os
@@ -218,7 +220,7 @@ def write_file(path: Path, file: dict) -> None:
 
 
 def read_link(link: str) -> str | None:
-    return os.readlink(link) if Path(link).is_symlink() else None  # noqa: PTH115 (hosts may have Python 3.8)
+    return os.readlink(link) if Path(link).is_symlink() else None
 
 
 def switch_links(targets: dict[str, str]) -> None:

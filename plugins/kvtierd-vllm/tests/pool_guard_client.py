@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 from kvtierd_vllm.pool_guard import copies, memcache, report
 from kvtierd_vllm.pool_guard.zeroing import Zeroing
-from pool_guard_lab import Clock, deliver_identity, deliver_lease, open_access, read_report
+from pool_guard_stand_ins import Clock, read_report, take_over
 
 from tests.support import raw_client
 
@@ -53,13 +53,7 @@ class GuardedClient(raw_client.Client):
         memcache.access.__init__()
         memcache.access.identity = identity
         if is_open:
-            open_access(memcache.access)
-
-    def deliver_identity(self, provisional, whole):
-        deliver_identity(provisional, whole)
-
-    def deliver_lease(self, seconds):
-        deliver_lease(seconds)
+            take_over(memcache.access)
 
     def timed_out_saves(self):
         return read_report()["timed_out_saves"]

@@ -5,7 +5,8 @@ import os
 
 import pytest
 from kvtierd_vllm.pool_guard import copies, report
-from pool_guard_lab import Clock, deliver_lease, read_report
+from pool_guard_lab import deliver_lease
+from pool_guard_stand_ins import Clock, read_report
 
 MIB = 2**20
 BLOCK = [4 * MIB] * 4  # its layers

@@ -3,7 +3,8 @@
 import pytest
 from kvtierd_vllm.pool_guard import copies, memcache, report
 from kvtierd_vllm.pool_guard.copies import DEFAULT_LEASE_SECONDS
-from pool_guard_lab import Clock, deliver_lease, open_access, read_report
+from pool_guard_lab import deliver_lease, open_access
+from pool_guard_stand_ins import Clock, read_report
 
 KEYS = ["a", "b"]
 TO_POOL, FROM_POOL = 0, 1

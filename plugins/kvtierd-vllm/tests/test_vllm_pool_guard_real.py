@@ -7,7 +7,9 @@ import uuid
 from pathlib import Path
 
 import pytest
+from kvtierd_vllm.pool_guard import identity, report
 from kvtierd_vllm.pool_guard.copies import DEFAULT_LEASE_SECONDS
+from pool_guard_lab import deliver_identity, deliver_lease
 
 from kvtierd.emulator.build import ensure_driver
 from kvtierd.node.planning.inputs import emulator_cache_directory
@@ -39,7 +41,7 @@ def tier(tmp_path_factory):
 @pytest.fixture(scope="module")
 def clients(tier):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", f"{HERE}{os.pathsep}{HERE.parents[2]}", prepend=os.pathsep)
+        patch.setenv("PYTHONPATH", os.pathsep.join(map(str, (HERE, HERE.parent / "src", HERE.parents[2]))))
         guarded = tier.client(program=["-m", "pool_guard_client"])
     both = tier.client(), guarded
     for client in both:
@@ -53,7 +55,10 @@ def plain(clients):
 
 
 @pytest.fixture
-def guarded(clients, tmp_path):
+def guarded(clients, tmp_path, monkeypatch):
+    monkeypatch.setattr(report, "path", tmp_path / "report")  # kvtierd delivers beside it
+    monkeypatch.setattr(identity, "path", identity.path)
+    deliver_identity("", "")
     clients[1].reset(report_file=str(tmp_path / "report"), is_open=True)
     return clients[1]
 
@@ -78,7 +83,7 @@ def test_only_an_opened_store_finds_and_saves(plain, guarded, key, tmp_path, is_
 
 
 def test_without_the_identity_nothing_is_found_loaded_or_saved(plain, guarded, key):
-    guarded.deliver_identity(provisional="samples", whole=None)
+    deliver_identity(provisional="samples", whole=None)
     assert plain.put(key, size=SIZE) == 0
     assert guarded.exist_many([key]) == guarded.readable_many([key]) == [False]
     assert guarded.get_many([key], size=SIZE) == ["miss"]
@@ -91,7 +96,7 @@ def test_without_the_identity_nothing_is_found_loaded_or_saved(plain, guarded, k
 
 @pytest.mark.parametrize(("start", "in_pool"), [("samples", "whole"), ("Qwen3", "whole@Qwen3")])
 def test_every_call_has_the_identity_in_its_keys(plain, guarded, key, start, in_pool):
-    guarded.deliver_identity(provisional="samples", whole="whole")
+    deliver_identity(provisional="samples", whole="whole")
     guarded.put(f"{start}@{key}", size=SIZE)
     save_layers(guarded, f"{start}@{key}-layers")
 
@@ -105,9 +110,9 @@ def test_every_call_has_the_identity_in_its_keys(plain, guarded, key, start, in_
 
 @pytest.mark.parametrize("later", [None, "other"])
 def test_an_identity_that_is_withdrawn_allows_only_loads(guarded, key, later):
-    guarded.deliver_identity(provisional="samples", whole="whole")
+    deliver_identity(provisional="samples", whole="whole")
     guarded.put(key, size=SIZE)
-    guarded.deliver_identity(provisional="samples", whole=later)
+    deliver_identity(provisional="samples", whole=later)
     guarded.put(f"{key}-later", size=SIZE)
     assert guarded.exist_many([key, f"{key}-later"]) == [True, False]
     assert guarded.get_many([key], size=SIZE) == ["ok"]
@@ -186,7 +191,7 @@ def test_a_load_is_right_only_if_it_waits_for_the_zeroing_of_its_block(
 def timed(guarded, tmp_path):
     """The guarded client, with the real clock and the MetaService's lease."""
     guarded.reset(report_file=str(tmp_path / "report"), is_open=True, has_real_clock=True)
-    guarded.deliver_lease(seconds=LEASE_SECONDS)
+    deliver_lease(seconds=LEASE_SECONDS)
     return guarded
 
 

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 from kvtierd_vllm.pool_guard import report
-from pool_guard_lab import read_report
+from pool_guard_stand_ins import read_report
 
 COUNTER = """
 import pathlib, sys

@@ -13,7 +13,8 @@ import pytest
 from kvtierd_vllm import pool_guard
 from kvtierd_vllm.patch_plan import guard_files
 from kvtierd_vllm.pool_guard import memcache, report
-from pool_guard_lab import open_access, read_report
+from pool_guard_lab import open_access
+from pool_guard_stand_ins import read_report
 
 from kvtierd.plan.model import POOL_ARGS_VARIABLE
 from kvtierd.plugin_api import EngineContext

@@ -57,4 +57,4 @@ def test_settings_that_name_kvtierds_interpreter_are_told_the_other():
 
 def test_without_it_the_command_that_makes_it_is_named(monkeypatch):
     monkeypatch.setattr(memcache_home, "PYTHON", "/not/made/bin/python")
-    assert problem_of_own_interpreter() == Mentions(f"{sys.executable} -m kvtierd.memcache.install")
+    assert problem_of_own_interpreter() == Mentions(f"{sys.executable} -P -m kvtierd.memcache.install")

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 from kvpack import closure, licences, offline, stage, wheels
+from kvpack.environments import KVTIERD
 from kvpack.licences import MissingLicenceError
 
 from kvtierd.memcache.install import LOCK as MEMCACHE_LOCK
@@ -63,12 +64,12 @@ def test_a_wheel_without_its_own_text_is_refused_with_the_file_to_add(tmp_path, 
 @pytest.mark.slow
 def test_a_package_gets_the_added_texts_only_for_the_version_that_was_checked(tmp_path):
     checked = [write_wheel(tmp_path, distribution) for distribution in ADDED]
-    stage.stage_distributions(tmp_path, checked, "x86_64")
-    (texts,) = (tmp_path / stage.SITE).glob("memcache_hybrid-*.dist-info/licenses")
+    stage.stage_distributions(tmp_path, KVTIERD, checked, "x86_64")
+    (texts,) = (tmp_path / KVTIERD.site).glob("memcache_hybrid-*.dist-info/licenses")
     assert "Mulan Permissive Software License" in (texts / "LICENSE").read_text()
     assert "Jens Axboe" in (texts / "LICENSE.liburing").read_text()
     with pytest.raises(MissingLicenceError):
-        stage.stage_distributions(tmp_path, [write_wheel(tmp_path, "memcache_hybrid-99")], "x86_64")
+        stage.stage_distributions(tmp_path, KVTIERD, [write_wheel(tmp_path, "memcache_hybrid-99")], "x86_64")
 
 
 @pytest.mark.slow

@@ -202,8 +202,8 @@ class Model:
         context = (len(blocks) - 1) * size + filled
         scale = np.float32(config.head_size**-0.5)
         # (kv_heads, group x count, head_size): all queries that share a key head in one product.
-        grouped = queries.reshape(count, config.kv_heads, group, config.head_size).transpose(1, 2, 0, 3)
-        grouped = np.ascontiguousarray(grouped).reshape(config.kv_heads, rows, config.head_size) * scale
+        by_head = queries.reshape(count, config.kv_heads, group, config.head_size).transpose(1, 2, 0, 3)
+        grouped = np.ascontiguousarray(by_head).reshape(config.kv_heads, rows, config.head_size) * scale
         scores = self._scores[: config.kv_heads * rows * context].reshape(config.kv_heads, rows, context)
         for index, block in enumerate(blocks):
             first = index * size

@@ -8,7 +8,6 @@ import pwd
 import shutil
 import stat
 import subprocess
-import sys
 import tempfile
 import tomllib
 from pathlib import Path
@@ -34,6 +33,7 @@ from kvtierd.tools.importing.processes import (
     read_running_meta_conf,
 )
 from kvtierd.tools.importing.rights import check_safe_to_probe, sanitize_for_inventory
+from tests.support.interpreters import MEMCACHE_PYTHON
 from tests.unit.tools.importing.second_user import acting_as
 
 pytestmark = [
@@ -253,7 +253,7 @@ def test_no_engine_inherits_the_interpreter_of_another_user(place, kvtierctl, se
     other = write(place / "b.sh", "vllm serve /b --port 8001", pwd.getpwnam(second))
     assert tables_of(kvtierctl("import", first, *RECORDED))["meta"]["python"] == f"{place}/env/bin/python3"
     result = kvtierctl("import", first, other, *RECORDED)
-    assert tables_of(result)["meta"]["python"] == sys.executable
+    assert tables_of(result)["meta"]["python"] == MEMCACHE_PYTHON
     assert f"different users (nobody and {second})" in str(result["remarks"])
 
 
@@ -263,7 +263,7 @@ def test_no_engine_inherits_another_users_interpreter_without_a_pool(place, kvti
     other = write(place / "b.sh", f"ASCEND_RT_VISIBLE_DEVICES=1 {serve} /b --port 8001")
     result = kvtierctl("import", first, other, *RECORDED)
     tables = tables_of(result)
-    assert (tables.get("pool"), tables["meta"], result["refusals"]) == (None, {"python": sys.executable}, [])
+    assert (tables.get("pool"), tables["meta"], result["refusals"]) == (None, {"python": MEMCACHE_PYTHON}, [])
 
 
 def test_the_user_in_a_container_also_runs_memcache_and_owns_the_key(place, kvtierctl):
