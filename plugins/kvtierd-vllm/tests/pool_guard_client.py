@@ -9,6 +9,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from kvtierd_vllm.pool_guard import copies, memcache, report
+from kvtierd_vllm.pool_guard import identity as identity_file
 from kvtierd_vllm.pool_guard.zeroing import Zeroing
 from pool_guard_stand_ins import Clock, read_report, take_over
 
@@ -47,6 +48,7 @@ class GuardedClient(raw_client.Client):
     def reset(self, report_file, is_open, has_real_clock=False):
         report.path = Path(report_file)
         report.create()
+        identity_file.path = report.path.with_name("identity.json")
         memcache.time = copies.time = time if has_real_clock else Clock()
         identity = memcache.access.identity  # the store's class has its method
         identity.__init__()
