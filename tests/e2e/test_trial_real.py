@@ -50,7 +50,9 @@ def collect_details(result):
 @contextlib.contextmanager
 def running_trial(node):
     """Yields a trial whose holder has joined."""
-    argv = [sys.executable, "-m", "kvtierd.cli", "--settings", node.settings, "trial"]
+    # A suite that a shell has started in the background inherits an ignored SIGINT, which the trial would keep.
+    python = ["env", "--default-signal=INT", sys.executable]
+    argv = [*python, "-m", "kvtierd.cli", "--settings", node.settings, "trial"]
     with subprocess.Popen(argv, stdout=subprocess.PIPE, text=True, start_new_session=True) as trial:
         assert any(line.startswith("ok    direct: pool-0") for line in trial.stdout)
         yield trial
