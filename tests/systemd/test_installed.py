@@ -108,7 +108,9 @@ def test_the_packages_that_the_readme_installs_are_those_that_are_built_here() -
         text=True,
         check=True,
     )
-    assert ".venv/bin/python packaging/build.py ;" in done.stdout.splitlines()[-1], "it has arguments"
+    assert done.stdout.splitlines()[-1].split() == [".venv/bin/python", "packaging/build.py"], (
+        "it has arguments"
+    )
 
 
 def test_it_starts_in_order_and_status_tells(host: Host, started: dict[str, int]) -> None:
