@@ -169,7 +169,9 @@ class Debian:
         """dpkg --install."""
         for package in packages:
             shutil.copy(package, self.root / "tmp" / package.name)
-        return self.run("dpkg", "--install", *(f"/tmp/{p.name}" for p in packages), check=check)
+        return self.run(
+            "dpkg", "--force-unsafe-io", "--install", *(f"/tmp/{p.name}" for p in packages), check=check
+        )
 
     def path(self, inside: str) -> Path:
         """Where a file of it is on the host."""

@@ -17,7 +17,14 @@ from tests.support.releases import build_driver
 
 PACKAGES = ("kvtierd_", "kvtierd-memcache_", "kvtierd-plugin-vllm_", "kvtierd-plugin-refengine_")
 DEB_ARCH = {"x86_64": "amd64", "aarch64": "arm64"}
-APT_GET = ("env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "--yes")
+# Without a sync for each of the packages' thousands of files.
+APT_GET = (
+    "env",
+    "DEBIAN_FRONTEND=noninteractive",
+    "apt-get",
+    "--yes",
+    "--option=Dpkg::Options::=--force-unsafe-io",
+)
 PAGES = 64
 ENGINE_PORT = 8113
 SETTINGS = f"""

@@ -39,7 +39,7 @@ class RpmHost(Host):
 
     def install(self, version: str) -> None:
         """Another version than the one that is there."""
-        verb = "downgrade" if version == "this" else "upgrade"
+        verb = "downgrade" if version == "this" else "install"
         said = self.run("dnf", verb, *self._versions[version])
         assert "scriptlet failed" not in said, said
 

@@ -163,7 +163,7 @@ def test_too_old_a_release_is_refused_until_its_units_are_stopped(dist: Path) ->
         assert host.pids() == units
 
         host.run("kvtierctl", "stop", "--all")
-        host.type(["dnf install dist/*.rpm"], directory="/mnt/next")
+        host.install("next")
         host.run("kvtierctl", "start", "--all")
         assert host.pids().keys() == units.keys()
         assert host.status()["version"] == __version__
