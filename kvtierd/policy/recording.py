@@ -12,11 +12,14 @@ from kvtierd.errors import StateError
 from kvtierd.observe.snapshot import Snapshot
 
 _SNAPSHOT = TypeAdapter(Snapshot)
+_NOT_RECORDED = {"gateway": {"team_counts"}}  # no rule reads them, and their keys have no form in JSON
 
 
 def format_snapshot_line(snapshot: Snapshot) -> str:
     """Returns the snapshot as one line of JSON, without the newline. ``None`` and default values are left out."""
-    values = _SNAPSHOT.dump_python(snapshot, exclude_defaults=True, exclude_none=True, warnings=False)
+    values = _SNAPSHOT.dump_python(
+        snapshot, exclude=_NOT_RECORDED, exclude_defaults=True, exclude_none=True, warnings=False
+    )
     return json.dumps(values, separators=(",", ":"))
 
 

@@ -19,7 +19,9 @@ from kvtierd.gateway.relay.routes import CHAT, MESSAGES, RESPONSES, parse_reques
 from kvtierd.gateway.relay.teams import Teams
 from kvtierd.gateway.relay.turns import MAX_ONLY_WAIT_SECONDS, Bid, Claim, Turns
 from kvtierd.gateway.relay.usage import Tokens, UsageReader, ask_for_usage
+from kvtierd.observe.snapshot import GatewaySnapshot, Snapshot
 from kvtierd.plan.gateway import GatewayObservation
+from kvtierd.policy.recording import format_snapshot_line, parse_snapshot_line
 from kvtierd.traffic.teams import TeamTraffic, describe_lost_hits, team_rows
 
 
@@ -341,3 +343,10 @@ def test_a_request_that_waits_for_its_kv_has_its_place():
     )
     assert read_vllm_loads(page) == [Load(3, 1, 0.5)]
     assert read_vllm_loads(b"<html>") == read_sglang_loads(b'{"loads": [{}]}') == []
+
+
+def test_a_snapshot_with_teams_is_recorded_without_them():
+    """A failure here would end the policy's step on every node whose gateway has served a request."""
+    gateway = GatewaySnapshot("kvtier-gateway-main", requests=3, team_counts={("red", "m"): {"requests": 3}})
+    line = format_snapshot_line(Snapshot(now_seconds=1.0, node="a", gateway=gateway))
+    assert parse_snapshot_line(line, 1).gateway == GatewaySnapshot("kvtier-gateway-main", requests=3)
