@@ -62,6 +62,7 @@ def test_for_people(run, dataset, tmp_path):
 @pytest.mark.parametrize(
     ("every", "more", "expected"), [(2, (), 1), (2, ("--max-error-share", "0.8"), 0), (1, (), 1)]
 )
+@pytest.mark.orjson
 def test_failures_over_a_share_exit_1(run, dataset, tmp_path, every, more, expected):
     server = FakeOpenAi(fault="429", every=every)
     server.after = 3
@@ -71,6 +72,7 @@ def test_failures_over_a_share_exit_1(run, dataset, tmp_path, every, more, expec
     assert "rate-limited: status 429: too many requests" in out
 
 
+@pytest.mark.orjson
 def test_a_dead_server_is_an_error_with_a_code(run, dataset, tmp_path):
     code, out, _ = run(*form("http://127.0.0.1:9", dataset, tmp_path, "--json"))
     assert code == 1
@@ -136,6 +138,7 @@ def test_a_report(run, dataset, tmp_path):
     assert code == 2
 
 
+@pytest.mark.orjson
 def test_aisbench_files(run, dataset, tmp_path):
     code, out, _ = run(
         "aisbench-config", "--url", "http://127.0.0.1:8113/v1", "--model", "q\"wen'3", "--dataset", dataset, "--output",
@@ -189,6 +192,7 @@ def evaluated(text):
     return space
 
 
+@pytest.mark.orjson
 def test_an_address_needs_no_daemon_even_if_one_is_named(run, dataset, tmp_path):
     with serving(FakeOpenAi()) as url:
         code, out, err = run(*form(url, dataset, tmp_path, "--json", "--socket", tmp_path / "none"))

@@ -7,6 +7,8 @@ import pytest
 
 from kvtierd.cli import main
 
+pytestmark = pytest.mark.orjson
+
 DATA = Path(__file__).parents[2] / "fixtures" / "dataset"
 CASES = json.loads((DATA / "converted" / "options.json").read_text())
 

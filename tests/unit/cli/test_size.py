@@ -171,6 +171,7 @@ def test_a_trace(ctl: Ctl, trace: Path, tmp_path: Path) -> None:
     assert picture.read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.orjson
 def test_a_trace_for_people(ctl: Ctl, trace: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "80")
     said = ctl("--trace", trace, "--bytes-per-token", 1000)
@@ -178,11 +179,13 @@ def test_a_trace_for_people(ctl: Ctl, trace: Path, monkeypatch: pytest.MonkeyPat
     assert all(len(line) <= 80 for line in said.splitlines() if str(trace) not in line)
 
 
+@pytest.mark.orjson
 def test_a_trace_sized_for_all_of_its_hits(ctl: Ctl, trace: Path) -> None:
     said = ctl.json("--trace", trace, "--bytes-per-token", 1000, "--share", 1.0)
     assert said["pool_bytes"] == 48 * 128_000
 
 
+@pytest.mark.orjson
 def test_a_trace_without_repetition_gets_no_pool(ctl: Ctl, tmp_path: Path) -> None:
     path = tmp_path / "qa.jsonl"
     path.write_text("".join(json.dumps({"question": f"{n}" * 300, "answer": ""}) + "\n" for n in range(1, 5)))
@@ -243,6 +246,7 @@ def test_a_package_that_is_missing_is_named(ctl: Ctl, trace: Path, monkeypatch: 
     assert ctl.json(*DEMAND)["pool_bytes"] == 125 * GB  # needs none of them
 
 
+@pytest.mark.orjson
 def test_a_trace_alone_gives_the_curve_in_tokens(capsys, tmp_path):
     trace = tmp_path / "trace.jsonl"
     trace.write_text(

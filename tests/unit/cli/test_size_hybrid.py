@@ -71,6 +71,7 @@ def test_a_log_of_vllm_ascend_counts_a_single_head_once(
         ("0.23.0", "prefill_context_parallel_size=2, decode_context_parallel_size=2", 512),
     ],
 )
+@pytest.mark.orjson
 def test_context_parallelism_enlarges_the_unit_of_hits(size, tmp_path, version, settings, hit_tokens):
     lines = [
         f"Initializing a V1 LLM engine (v{version}) with config: tensor_parallel_size=16, {settings}, device_config=npu",

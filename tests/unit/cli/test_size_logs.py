@@ -255,6 +255,7 @@ def trace(tmp_path):
     return path
 
 
+@pytest.mark.orjson
 def test_the_logged_block_size_counts_for_hits(size, trace):
     lines = [
         *vllm(),
@@ -265,6 +266,7 @@ def test_the_logged_block_size_counts_for_hits(size, trace):
     assert (given["block_tokens"], given["disagreements"]) == (128, [Mentions("784", "128")])
 
 
+@pytest.mark.orjson
 def test_results_are_shown_when_a_later_step_fails(size, trace, tmp_path):
     options = ("--trace", trace, "--bytes-per-token", 4e9, "--evict-high", 90)
     answer = size(vllm(), *options, code=1)

@@ -26,6 +26,7 @@ def mode_of(path):
     return stat.S_IMODE(path.stat().st_mode)
 
 
+@pytest.mark.orjson
 def test_a_test_set_is_private_also_over_a_public_one(tmp_path):
     source, output = tmp_path / "in.jsonl", tmp_path / "out.jsonl"
     source.write_text(json.dumps({"context": PROMPT, "length": 1}) + "\n")

@@ -11,6 +11,8 @@ from kvtierd.tools.dataset.conversations import Turn
 from kvtierd.tools.dataset.requests import RequestReader
 from kvtierd.tools.dataset.skips import Skips
 
+pytestmark = pytest.mark.orjson
+
 LINE = "x-anthropic-billing-header: cc_version=2.1; cch=2ea42;"
 QUESTION = {"role": "user", "content": "Q"}
 

@@ -11,6 +11,8 @@ from kvtierd.tools.load.start import RunRequest, read_sessions
 from kvtierd.tools.sizing.trace import read_trace
 from tests.support.mentions import Mentions
 
+pytestmark = pytest.mark.orjson
+
 
 def said(role, content, **more):
     return {"role": role, "content": content, **more}

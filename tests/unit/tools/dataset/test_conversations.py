@@ -7,6 +7,8 @@ from kvtierd.tools.dataset.conversations import Conversation, TraceRequest, Turn
 from kvtierd.tools.dataset.records import Skips
 from kvtierd.tools.dataset.requests import RequestReader
 
+pytestmark = pytest.mark.orjson
+
 
 def write(tmp_path, *objects):
     path = tmp_path / "d.jsonl"

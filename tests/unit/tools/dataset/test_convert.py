@@ -14,6 +14,8 @@ from kvtierd.tools.dataset.records import Skips
 from kvtierd.tools.dataset.requests import RequestReader
 from tests.support.mentions import Mentions
 
+pytestmark = pytest.mark.orjson
+
 DATA = Path(__file__).parents[3] / "fixtures" / "dataset"
 
 

@@ -7,6 +7,8 @@ import pytest
 from kvtierd.errors import WorkloadError
 from kvtierd.tools.dataset.records import Skips, read_records, read_values
 
+pytestmark = pytest.mark.orjson
+
 
 def records(path, skips=None, **more):
     return [record for _, record in read_records(path, skips or Skips(), **more)]

@@ -28,6 +28,7 @@ def read(path: Path, block_tokens: int = 4, **options: Any) -> tuple[HitCurve, T
     return trace.consume_into_curve(), facts
 
 
+@pytest.mark.orjson
 def test_qa_pairs_are_prompts_as_they_are_and_the_last_token_is_computed(tmp_path: Path) -> None:
     path = lines(tmp_path / "qa.jsonl", *[{"question": "abcdefgh", "answer": "x"}] * 3)
     curve, facts = read(path)
@@ -38,6 +39,7 @@ def test_qa_pairs_are_prompts_as_they_are_and_the_last_token_is_computed(tmp_pat
     assert read(longer)[0].max_hits == 4
 
 
+@pytest.mark.orjson
 def test_letters_outside_of_ascii_are_several_bytes(tmp_path: Path) -> None:
     path = lines(tmp_path / "qa.jsonl", {"question": "缓存", "answer": ""})
     assert read(path)[0].prompt_tokens == 6
@@ -63,6 +65,7 @@ def test_a_conversation_is_a_request_for_each_question_with_all_before_it(tmp_pa
     assert curve.max_hits == first // 4
 
 
+@pytest.mark.orjson
 def test_openai_messages(tmp_path: Path) -> None:
     messages = [{"role": "system", "content": "s" * 100}, {"role": "user", "content": "q"}]
     path = lines(tmp_path / "openai.jsonl", {"messages": messages}, {"messages": messages})
@@ -71,6 +74,7 @@ def test_openai_messages(tmp_path: Path) -> None:
     assert curve.max_hits == (curve.prompt_tokens // 2 - 1) // 4
 
 
+@pytest.mark.orjson
 def test_conversations_that_take_turns_need_a_larger_pool(tmp_path: Path) -> None:
     talks = [
         {"conversations": [{"from": who, "value": f"{name}{turn}" * 20} for turn in range(4) for who in ("human", "gpt")]}
@@ -89,6 +93,7 @@ MOONCAKE = [
 ]
 
 
+@pytest.mark.orjson
 def test_a_mooncake_trace_says_its_block_size_and_its_partial_blocks_are_not_cached(tmp_path: Path) -> None:
     path = lines(tmp_path / "trace.jsonl", *MOONCAKE)
     curve, facts = read(path, block_tokens=128)
@@ -109,6 +114,7 @@ def with_ids(tokens: int, *ids: int) -> dict[str, Any]:
     ("block_tokens", "hit_tokens", "is_exact"),
     [(512, 2560, True), (1024, 2048, True), (768, 2304, False), (1400, 1400, False), (8192, 0, True)],
 )
+@pytest.mark.orjson
 def test_hits_are_counted_in_the_engines_larger_blocks(
     tmp_path: Path, block_tokens: int, hit_tokens: int, is_exact: bool
 ) -> None:
@@ -119,6 +125,7 @@ def test_hits_are_counted_in_the_engines_larger_blocks(
 
 
 @pytest.mark.parametrize("block_tokens", [528, 784, 1024, 2500])
+@pytest.mark.orjson
 def test_larger_blocks_agree_with_a_plain_count(tmp_path: Path, block_tokens: int) -> None:
     """An id may come again behind another prefix, and a partial last block may have none."""
     rng = random.Random(block_tokens)
@@ -137,16 +144,19 @@ def test_larger_blocks_agree_with_a_plain_count(tmp_path: Path, block_tokens: in
     assert (curve.max_hits, curve.distinct_blocks) == (hits, len(seen))
 
 
+@pytest.mark.orjson
 def test_no_request_of_a_trace_is_lost_behind_the_first_ones(tmp_path: Path) -> None:
     path = lines(tmp_path / "trace.jsonl", *[MOONCAKE[0]] * 1000)
     assert read(path)[0].requests == 1000
 
 
+@pytest.mark.orjson
 def test_block_ids_of_64_bits_and_negative_ones(tmp_path: Path) -> None:
     big = {**MOONCAKE[0], "hash_ids": [2**64 - 1, -5, 3]}
     assert read(lines(tmp_path / "trace.jsonl", big, big))[0].max_hits == 2
 
 
+@pytest.mark.orjson
 def test_a_trace_of_an_unusual_block_size_must_be_named(tmp_path: Path) -> None:
     path = lines(
         tmp_path / "trace.jsonl", {"timestamp": 0, "input_length": 1000, "hash_ids": [1, 2, 3, 4, 5]}
@@ -178,6 +188,7 @@ def test_a_vllm_log_with_its_requests(tmp_path: Path) -> None:
     assert skips.total == 1
 
 
+@pytest.mark.orjson
 def test_the_engine_s_tokenizer_counts(tmp_path: Path) -> None:
     words = {word: number for number, word in enumerate(["[UNK]", "one", "two", "three", "four"])}
     tokenizer = Tokenizer(WordLevel(words, unk_token="[UNK]"))
@@ -195,6 +206,7 @@ def test_the_engine_s_tokenizer_counts(tmp_path: Path) -> None:
     assert error.value.stable_code == "sizing.tokenizer"
 
 
+@pytest.mark.orjson
 def test_packed_files_are_read(tmp_path: Path) -> None:
     path = tmp_path / "trace.jsonl.gz"
     path.write_bytes(gzip.compress("".join(json.dumps(r) + "\n" for r in MOONCAKE).encode()))
@@ -213,6 +225,7 @@ def test_packed_files_are_read(tmp_path: Path) -> None:
         (b"INFO Received request a: prompt: None, params: x\n", "dataset.empty"),
     ],
 )
+@pytest.mark.orjson
 def test_what_is_no_trace_is_said(tmp_path: Path, content: bytes, code: str) -> None:
     path = tmp_path / "file"
     path.write_bytes(content)
@@ -222,6 +235,7 @@ def test_what_is_no_trace_is_said(tmp_path: Path, content: bytes, code: str) -> 
     assert error.value.hint
 
 
+@pytest.mark.orjson
 def test_a_session_a_line_has_ids_of_its_own(tmp_path: Path) -> None:
     agent = {"type": "subagent", "requests": [{"in": 5, "out": 1, "hash_ids": [9]}]}
     requests = [{"in": 9, "out": 1, "hash_ids": [1, 2]}, agent, {"in": 13, "out": 1, "hash_ids": [1, 2, 3]}]
