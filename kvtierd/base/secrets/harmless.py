@@ -59,7 +59,7 @@ _FORM_BY_NAME: Final = (
         rf"(?:{_PATH}|\$\{{?[A-Z_]+\}}?(?:{_PATH})?)(?>(?::(?:{_PATH}|\$\{{?[A-Z_]+\}}?|r[owm]{{1,2}}))*)",
     ),
     (  # addresses without a user, path or query
-        r"proxy | urls? | endpoints?",
+        r"proxy | urls? | endpoints? | media-domains",
         rf"(?=.*[.:]|localhost){_ORIGIN}(?>(?:,[ ]?{_ORIGIN})*)",
     ),
     (r"log-for-endpoints", rf"{_PATH}(?>(?:,{_PATH})*)"),  # vLLM's routes

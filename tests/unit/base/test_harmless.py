@@ -4,6 +4,7 @@ import pytest
 
 from kvtierd.base.secrets.harmless import hidden_values, is_harmless, is_plain_name, mask_arguments
 from kvtierd.base.secrets.redact import Redactor, redact
+from kvtierd.plan.engine import NO_MEDIA_DOMAIN
 
 
 @pytest.mark.parametrize(
@@ -70,3 +71,9 @@ def test_a_short_value_is_masked_only_where_it_stands_alone():
         '{"a":"***"}',
         "about ab",
     ]
+
+
+def test_the_domains_that_an_engine_may_fetch_from_are_shown():
+    assert is_harmless("--allowed-media-domains", "images.example.com")
+    assert is_harmless("--allowed-media-domains", NO_MEDIA_DOMAIN)  # import takes it from a plan's script
+    assert not is_harmless("--allowed-media-domains", "user:hunter2@images.example.com")
