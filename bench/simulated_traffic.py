@@ -12,9 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.node.history.entries import SettingsHistory
 from kvtierd.plan.engine import EngineObservation
 from kvtierd.plan.gateway import GatewayObservation
-from kvtierd.rollout.good_settings import SettingsHistory
 from kvtierd.rollout.settings_recorder import SettingsRecorder
 from kvtierd.rollout.verdict import judge
 from kvtierd.rollout.verdict.change_state import EngineRole, NodeReading

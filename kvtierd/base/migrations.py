@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from kvtierd.base.state_file import Content
 
 _MAX_PORT = 65535
+_WEIGHTS_AND_IMAGE_KEYS = {"0c20432850", "8e79b7dd85"}  # in the values of an attempt
 
 
 # -- plans and inventories
@@ -113,6 +114,32 @@ def migrate_changes(changes: Content) -> Content:
 def _migrate_revisions(record: Content) -> Content:
     revisions = {name: record[name] for name in ("good", "starting") if record.get(name)}
     return record | {name: each | {"spec": migrate_unit(each["spec"])} for name, each in revisions.items()}
+
+
+def migrate_hidden_values(changes: Content) -> Content:
+    """Says in ``changes.json`` which values may be secrets. Up to 0.7.0 it did not, so all but weights and image may."""
+    engines = {unit: _with_hidden_values(record) for unit, record in changes.get("engines", {}).items()}
+    return changes | {"engines": engines}
+
+
+def _with_hidden_values(record: Content) -> Content:
+    marked: Content = {
+        name: _with_hidden_keys(record[name]) for name in ("attempt", "last_change") if record.get(name)
+    }
+    marked["failed"] = [_with_hidden_keys(attempt) for attempt in record.get("failed", ())]
+    if starting := record.get("starting"):
+        options = starting.get("contents", {}).get("options") or {}
+        marked["starting"] = {"hidden_names": sorted(starting.get("values", {}) | options)} | starting
+    return record | marked
+
+
+def _with_hidden_keys(attempt: Content) -> Content:
+    if not attempt.get("change"):
+        return attempt
+    values = attempt.get("values", {})
+    keys = sorted(key for key, value in values.items() if value and key not in _WEIGHTS_AND_IMAGE_KEYS)
+    # Where no values were recorded, any may have gone into ``change``.
+    return {"hidden_keys": keys if values else ["hidden"]} | attempt
 
 
 def migrate_restarts(restarts: Content) -> Content:

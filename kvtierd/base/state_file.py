@@ -164,6 +164,15 @@ class StateFile:
         self.problem = problem
         return default if loaded is None else loaded
 
+    def parse_part[T](self, part: Content, parse: Callable[[Content], T]) -> T | None:
+        """Returns a part of the loaded content as converted by ``parse``. ``None`` makes the file count as damaged."""
+        try:
+            return parse(part)
+        except Exception as error:  # noqa: BLE001 - as in ``read``
+            self._is_damaged = True
+            self._on_problem(f"a part of {self.path} cannot be used ({_summarise_error(error)}), and is lost")
+            return None
+
     def write(self, content: Content) -> None:
         """Replaces the file durably, with mode 0600. On ``StateError`` the old content remains.
 

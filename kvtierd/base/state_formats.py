@@ -5,7 +5,6 @@ readers can do without needs neither.
 """
 
 from kvtierd.base.migrations import (
-    migrate_changes,
     migrate_engine_parts,
     migrate_gateway_workers,
     migrate_identities,
@@ -22,15 +21,12 @@ PLAN = StateFormat(
     when_lost="units that run go on as they are until there is a new plan",
     migrations=(migrate_plan,),
 )
-APPLIED_SETTINGS = StateFormat(
-    "applied-settings.json",
-    holds="the settings that the units run with and their last changes, with secrets masked",
-    when_lost="apply and why name only later changes",
-)
-REVISIONS = StateFormat(
-    "revisions.json",
-    holds="the cluster's last revisions of the settings, the files that they replaced, and how far the newest is",
-    when_lost="the peers bring the newest revision again; the history of earlier ones is lost on this node",
+HISTORY = StateFormat(
+    "history.json",
+    holds="the settings that the node was given and how they fared, the cluster's revisions, and what each unit has"
+    " served and failed with",
+    when_lost="what runs counts as good, a rollback can return only to later settings, and the peers bring the newest"
+    " revision again",
 )
 HUGEPAGES = StateFormat(
     "hugepages.json",
@@ -132,22 +128,11 @@ GATEWAY_WORKERS = StateFormat(
     when_lost="engines are listed again when their nodes have proven and reported them",
     migrations=(migrate_gateway_workers,),
 )
-CHANGES = StateFormat(
-    "changes.json",
-    holds="what each unit has last served with, config file included, and the changes that have failed here and on peers",
-    when_lost="what runs counts as good, and this node's failed changes hold no other engine back",
-    migrations=(migrate_changes,),
-)
 IDENTITIES = StateFormat(
     "identities.json",
     holds="hashes of weight files, and the identity in each engine's keys",
     when_lost="the files are read again, and an engine that has no pool needs a restart to get it",
     migrations=(migrate_identities,),
-)
-GOOD_SETTINGS = StateFormat(
-    "good-settings.json",
-    holds="the last settings that were applied or proved good, with their drop-ins",
-    when_lost="a rollback can return only to settings that prove good from then on",
 )
 TRAFFIC = StateFormat(
     "traffic.json",

@@ -33,7 +33,7 @@ GROUPS = {
         "plan": ("plan:plan", "Show the planned units, files and memory."),
         "apply": ("apply:apply", "Apply the settings and restart changed units."),
         "rollback": ("apply:rollback", "Return to earlier settings that proved good."),
-        "history": ("revisions.verbs:history", "List the cluster's revisions, and who signed them."),
+        "history": ("revisions.verbs:history", "List the settings that this node was given."),
         "reload": ("apply:reload", "Apply the settings without restarts."),
         "conf": ("conf:conf_app", "Check configuration files."),
         "import": ("import_engines:import_engines", "Make settings from a running engine or its script."),

@@ -108,6 +108,14 @@ def apply(
     cluster: _ClusterOption = False,
     ca: _CaOption = Path(),
     force: _ForceOption = False,
+    link: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="PATH=TARGET",
+            help="Switch a symlink to new weights, on each host in its turn; repeatable.",
+            rich_help_panel=_CLUSTER_PANEL,
+        ),
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Apply the settings to this host, restarting the units that changed.
@@ -156,7 +164,9 @@ def apply(
         from kvtierd.cli.revisions.change import apply_to_cluster
 
         options = _cluster_options(context, limits)
-        apply_to_cluster(dataclasses.replace(options, takes_back=take_back, retired_names=retire or ()))
+        apply_to_cluster(
+            dataclasses.replace(options, takes_back=take_back, retired_names=retire or ()), link or ()
+        )
         return
     set_interrupt_notice("nothing was changed")
     with connect(settings, socket, needs_settings=True) as client:
@@ -238,7 +248,9 @@ def rollback(
     context: typer.Context,
     settings: SettingsOption = None,
     socket: SocketOption = None,
-    show_list: Annotated[bool, typer.Option("--list", help="Only list the settings that are kept.")] = False,
+    show_list: Annotated[
+        bool, typer.Option("--list", help="Only list the entries, as history does.")
+    ] = False,
     to: Annotated[
         int | None, typer.Option(metavar="ID", help="Return to these settings of the list.")
     ] = None,
@@ -266,23 +278,25 @@ def rollback(
     force: _ForceOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Take back the last change of the settings: restore the files from before it, and apply them.
+    """Take back the last change of the settings: restore the files and links from before it, and apply them.
 
     First shows the difference and the cost. The files that it replaces are kept beside them. A second rollback goes no
     further back; --to does. On a terminal it asks before it empties the pool or leaves settings that proved good.
 
-    Exit 1 when weights, an image's tag or the voters are left for you to take back, or with --wait when the units do not
-    get ready. If the daemon is down, it restores the files and exits with 3.
+    Exit 1 when deleted weights, an image's tag or the voters are left for you to take back, or with --wait when the units
+    do not get ready. If the daemon is down, it restores the files and exits with 3.
 
     With --cluster it signs the settings from before the last revision, or those of revision --to, as a new one, and
     restores the CA's copy. Its JSON is that of apply --cluster.
 
     JSON: to, changed (false if those settings were in the files and in force), settings_files [{path, action, kept_as}],
-    file_differences [{key, old, new}], not_taken_back, and the fields of apply. With --list: in_force (an id, or null if
-    those settings have not proved good), entries [{id, at, changes (against the newest)}], newest first.
+    links, file_differences [{key, old, new}], not_taken_back, and the fields of apply. With --list: history, entries and
+    in_force, as kvtierctl history has them.
     """
-    from kvtierd.cli.rollback.steps import Rollback, list_kept_settings
+    from kvtierd.cli.rollback.listing import entry_lines
+    from kvtierd.cli.rollback.steps import Rollback
     from kvtierd.cli.rollback.store import open_settings_history
+    from kvtierd.node.history.differences import describe_history
 
     _check_usage(context)
     if cluster:
@@ -306,11 +320,11 @@ def rollback(
         if store.client is not None:
             warn_of_ignored(context, "while the daemon runs", "state")
         if show_list:
-            report, lines = list_kept_settings(store)
+            report = describe_history(store.history, store.main_file)
             if as_json:
                 print_json(report)
             else:
-                print_text(*lines)
+                print_text(*entry_lines(report))
             return
         way_back = Rollback(store, to=to, last_good=last_good)
         if not as_json:
@@ -362,8 +376,9 @@ def _check_usage(context: typer.Context) -> None:
     """
     # The keys are the names of the parameters of ``apply``.
     given = context.params
-    if not given["cluster"] and (given["force"] or was_given(context, "ca")):
-        raise UsageError(f"{'--force' if given['force'] else '--ca'} needs --cluster")
+    for name in ("force", "ca", "link"):
+        if not given["cluster"] and name in given and was_given(context, name):
+            raise UsageError(f"--{name} needs --cluster")
     if given["wait"] and given["dry_run"]:
         raise UsageError("--dry-run changes nothing to wait for", hint="leave out --wait or --dry-run")
     for option in context.command.params:
@@ -452,7 +467,7 @@ def _prepare_auto_rollback(settings: Path | None, socket: Path | None) -> OwnCha
     from kvtierd.cli.rollback.store import open_settings_history
 
     with open_settings_history(settings, socket) as store:
-        if store.client is not None and store.history.last_applied is None:
+        if store.client is not None and not store.history.applied:
             warn("no settings have proved good on this node yet, so --rollback has none to return to")
     return OwnChangeTracker()
 

@@ -58,6 +58,7 @@ from kvtierd.node import homes
 from kvtierd.node.access import HostAccess
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.gateway_keys import GatewayKeys
+from kvtierd.node.history.entries import Origin, Source
 from kvtierd.node.joining.cluster_entry import ClusterEntry
 from kvtierd.node.planning.inputs import SOCKET_NAME
 from kvtierd.node.pool_fit import PoolFit
@@ -95,7 +96,6 @@ from kvtierd.rollout.attempts import AttemptTracker
 from kvtierd.rollout.client_verdicts import ClientVerdicts
 from kvtierd.rollout.edited_options import EditedOptions
 from kvtierd.rollout.engine_moves import EngineMoves
-from kvtierd.rollout.good_settings import SettingsHistory
 from kvtierd.rollout.pending_changes import PendingChanges
 from kvtierd.rollout.renames import EngineRenames
 from kvtierd.rollout.restart_record import RestartRecord
@@ -106,6 +106,7 @@ from kvtierd.rollout.starts import RevisionSelector
 from kvtierd.rollout.unapplied_edits import UnappliedEdits
 from kvtierd.rollout.verdict.judge import ChangeJudge
 from kvtierd.rollout.verdict.sources import VerdictSources
+from kvtierd.rollout.way_back import plan_way_back
 from kvtierd.settings import Settings
 from kvtierd.settings.runtime_dir import record_validated
 from kvtierd.traffic.monitor import TrafficMonitor
@@ -300,8 +301,10 @@ class Wiring:
             ),
             self.settings_recorder,
         )
+        self.history_verbs = SettingsHistoryVerbs(node, self.settings_recorder, applier)
         self.revisions = RevisionService(
             node,
+            self.attempts.record,
             applier,
             self.judge,
             self._apply_revision,
@@ -379,11 +382,19 @@ class Wiring:
             reload=self.reload,
             preview=self.applier.preview,
         )
-        history = SettingsHistoryVerbs(self.node, self.settings_recorder, self.applier)
         verdict = VerdictVerbs(
             self.node, self.judge, self.settings_recorder, self.applier.preview, units.reload
         )
-        return units, cluster, policy, history, verdict, self.logs, self.maintenance, self.revisions
+        return (
+            units,
+            cluster,
+            policy,
+            self.history_verbs,
+            verdict,
+            self.logs,
+            self.maintenance,
+            self.revisions,
+        )
 
     # -- the control socket
 
@@ -404,14 +415,18 @@ class Wiring:
         """Caches in the runtime directory that the settings files are valid, if they are."""
         await asyncio.to_thread(record_validated, self.node.settings_file, self.node.runtime_dir)
 
-    async def reload(self, restart_changed: bool) -> pb.ReloadReply:
+    async def reload(self, restart_changed: bool, origin: Origin | None = None) -> pb.ReloadReply:
         """Reloads the settings, joins the cluster if that is now possible, and follows a changed list of peers.
 
         With ``restart_changed`` this is an apply: the changed units restart, and their edits count as applied.
         """
         self.tasks.start("record the validated settings", self.record_validated())
         await self.settings_watch.refresh()
-        reply = await self.applier.reload(restart_changed)
+        history = self.settings_recorder.refreshed_history()
+        if origin is not None and origin.source is Source.ROLLBACK and history.entry(history.returned_to):
+            way_back = await plan_way_back(history, history.returned_to)
+            origin = origin._replace(relinked=self.history_verbs.find_relinked(way_back))
+        reply = await self.applier.reload(restart_changed, origin=origin)
         if restart_changed:
             self.edits.record_apply()
         self.replanner.stop_waiting()
@@ -426,9 +441,9 @@ class Wiring:
             reply.notes.append(pending.text)
         return reply
 
-    async def _apply_revision(self, retired_names: Sequence[str]) -> pb.ReloadReply:
+    async def _apply_revision(self, retired_names: Sequence[str], origin: Origin) -> pb.ReloadReply:
         self.traffic.retire(retired_names)
-        return await self.reload(True)
+        return await self.reload(True, origin)
 
     def _preview_moves(self, settings: Settings, plan: NodePlan) -> tuple[dict[str, str], list[str]]:
         """Returns the deadlocks and the order of the engines that would move onto each other's ports or devices."""
@@ -561,9 +576,8 @@ class Wiring:
         return self.differences.missing_entries()
 
     def _clear_rollout_state(self) -> None:
-        """Empties the units' rollout records and the settings history, in memory."""
+        """Empties the units' rollout records, in memory."""
         self.attempts.record.engines.clear()
-        self.settings_recorder.history = SettingsHistory()
 
     def facts(self) -> NodeFacts:
         """Returns what this node tells its peers with each heartbeat."""

@@ -7,16 +7,16 @@ from typing import Literal, Self
 
 from kvtierd.base.events import Event, read_stored_events
 from kvtierd.base.state_file import StateFile
-from kvtierd.base.state_formats import GOOD_SETTINGS, PLAN
+from kvtierd.base.state_formats import PLAN
 from kvtierd.errors import KvtierError, StateError
-from kvtierd.node.stores.plan import restore_plan
-from kvtierd.plan.model import NodePlan
-from kvtierd.rollout.settings_history_file import (
+from kvtierd.node.history.reading import (
     PATH_VARIABLES,
     find_path,
     is_history_of,
-    read_settings_history,
+    read_history,
 )
+from kvtierd.node.stores.plan import restore_plan
+from kvtierd.plan.model import NodePlan
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import load_copies
 from kvtierd.settings.sources import unreadable_drop_ins
@@ -93,13 +93,13 @@ class StoredNode:
     def earlier_settings(self) -> list[Settings]:
         """Returns the settings that proved good or were applied, the last applied at the end; none if unreadable."""
         try:
-            history = read_settings_history(self.directory("state") / GOOD_SETTINGS.name)
+            history = read_history(self.directory("state"), self.settings_file)
         except KvtierError:
             return []
         if not is_history_of(history, self.settings_file):
             return []
         settings = []
-        for entry in (*history.entries, *history.recent):
+        for entry in history.applied:
             with contextlib.suppress(KvtierError):  # not valid for this version of kvtierd
                 settings.append(load_copies(self.settings_file, entry.files))
         return settings

@@ -6,7 +6,7 @@ An error before ``_apply_plan`` leaves the host unchanged, apart from an early r
 import asyncio
 import contextlib
 import dataclasses
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 
 from kvtierd.base.accounts import file_owner
 from kvtierd.base.clock import unix_seconds
@@ -16,7 +16,7 @@ from kvtierd.base.secrets.redact import redact
 from kvtierd.base.tasks import suppress_and_log, write_in_thread
 from kvtierd.base.wording import pluralize
 from kvtierd.control.v1 import control_pb2 as pb
-from kvtierd.errors import ClusterError, KvtierError, PlanError
+from kvtierd.errors import ClusterError, KvtierError, PlanError, StateError
 from kvtierd.host.memcache_tls import prepare_tls
 from kvtierd.node.applying.candidate import CandidatePlan, CandidatePlanner
 from kvtierd.node.applying.changes import ChangeDescriber, NamesLost, PreviewMoves, WhyHalted
@@ -31,6 +31,14 @@ from kvtierd.node.applying.refusals import (
 from kvtierd.node.applying.restarts import handle_ssd_changes, queue_changed_restarts
 from kvtierd.node.applying.running import units_with_old_cluster
 from kvtierd.node.gateway_keys import GatewayKeys
+from kvtierd.node.history.entries import (
+    Entry,
+    EntryOutcome,
+    Origin,
+    SettingsSnapshot,
+    Source,
+    settings_digest,
+)
 from kvtierd.node.host_setup import (
     check_host,
     make_directories,
@@ -50,7 +58,7 @@ from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, Refusal
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy, load_and_copy, load_copies
-from kvtierd.settings.difference import diff_settings
+from kvtierd.settings.difference import diff_settings, setting_values
 from kvtierd.settings.load import InvalidSettingsError
 from kvtierd.units.unit_state import UnitState
 
@@ -178,13 +186,16 @@ class SettingsApplier:
             return new.plan.dies > plan.dies
         return new.inventory_gaps < self._inventory_gaps
 
-    async def reload(self, restart_changed: bool, *, is_first: bool = False) -> pb.ReloadReply:
+    async def reload(
+        self, restart_changed: bool, *, is_first: bool = False, origin: Origin | None = None
+    ) -> pb.ReloadReply:
         """Reloads plugins and settings, makes and applies a plan, and returns the changes.
 
         ``restart_changed`` queues restarts of the changed units. A refusal is recorded as the plan problem, and leaves
         the old plan in force. A witness only takes the new settings.
 
         ``is_first``: the daemon has just started, so its fallback, if any, is read in place of the file.
+        ``origin`` is for what no operator's apply or reload has brought.
 
         Raises:
             KvtierError: the settings are wrong, the plan is refused, or applying it failed. Also if there was nothing
@@ -197,6 +208,8 @@ class SettingsApplier:
                 node.plugins = await asyncio.to_thread(node.access.load_plugins)
                 copies = node.fallback.copies if is_first and node.fallback is not None else ()
                 self._requested_settings, self._requested_copies = await self._read_settings(copies)
+                source = Source.APPLY if restart_changed else Source.RELOAD
+                origin = origin or Origin(Source.FALLBACK if copies else Source.START if is_first else source)
                 if is_first:
                     await self._prepare_stored_emulation()
                 if await self._is_still_witness(self._requested_settings):
@@ -204,10 +217,12 @@ class SettingsApplier:
                     changed = diff_settings(node.settings, self._requested_settings)
                     node.settings = self._requested_settings  # it has no plan, but follows the list of peers
                     node.set_settings_copies(self._requested_copies)
+                    self._record_entry(origin, SettingsSnapshot(values=setting_values(node.settings)), {})
                     return pb.ReloadReply(changed_settings=setting_messages(changed))
                 new = await self._planner.make(
                     self._requested_settings, node.plugins, None, restart_changed=restart_changed
                 )
+                new = dataclasses.replace(new, origin=origin)
                 if restart_changed:
                     new = await self._with_extra_restarts(new)
                 new = await self._with_gateway_change(new)
@@ -217,15 +232,19 @@ class SettingsApplier:
             await self._changes.add_halted_restarts(new, reply)
         return reply
 
-    async def preview(self, copies: tuple[FileCopy, ...] = ()) -> pb.ReloadReply:
+    async def preview(
+        self, copies: tuple[FileCopy, ...] = (), relinked: frozenset[str] = frozenset()
+    ) -> pb.ReloadReply:
         """Returns what ``reload`` with restarts would do now, and changes nothing. Raises as ``reload`` does.
 
-        ``copies`` are read in place of the settings files.
+        ``copies`` are read in place of the settings files. ``relinked`` is as in ``Origin``.
         """
-        reply, _ = await self.preview_plan(copies)
+        reply, _ = await self.preview_plan(copies, relinked)
         return reply
 
-    async def preview_plan(self, copies: tuple[FileCopy, ...]) -> tuple[pb.ReloadReply, CandidatePlan | None]:
+    async def preview_plan(
+        self, copies: tuple[FileCopy, ...], relinked: frozenset[str]
+    ) -> tuple[pb.ReloadReply, CandidatePlan | None]:
         """Returns the reply of ``preview``, and the plan that it describes; a witness has none."""
         async with self._reload_lock:
             plugins = await asyncio.to_thread(self.node.access.load_plugins)
@@ -235,6 +254,7 @@ class SettingsApplier:
                 changed = diff_settings(self.node.settings, settings)
                 return pb.ReloadReply(changed_settings=setting_messages(changed), dry_run=True), None
             new = await self._planner.make(settings, plugins, None, restart_changed=True)
+            new = dataclasses.replace(new, origin=Origin(Source.APPLY, relinked=relinked))
             new = await self._with_gateway_change(await self._with_extra_restarts(new))
             await self._check_candidate(new, restart_changed=True)
             files = await asyncio.to_thread(sync_files, new.plan.files, dry_run=True)
@@ -371,7 +391,9 @@ class SettingsApplier:
         Those are the engines whose ``config`` file has changed, and the units that have failed with a change.
         """
         edited = await self._with_edited_options(new.plan) if self._with_edited_options else ()
-        return dataclasses.replace(new, edited=edited, retried=self._units_to_retry())
+        return dataclasses.replace(
+            new, edited=edited, retried={*self._units_to_retry(), *new.origin.relinked}
+        )
 
     async def _with_gateway_change(self, new: CandidatePlan) -> CandidatePlan:
         """Returns ``new`` with what it, and replaced key files, change for the gateway's clients."""
@@ -405,11 +427,10 @@ class SettingsApplier:
         refuse_gateway_without_engines(self.node, new.settings)
         refuse_accidental_rename(self.node, new.settings, plan)
 
-    def _record_applied_settings(self, new: CandidatePlan, stale_units: Sequence[str]) -> None:
-        """Records the candidate's settings as in force, and which running units are stale or await a resize.
-
-        Saves nothing.
-        """
+    def _find_stale_and_changed(
+        self, new: CandidatePlan, stale_units: Sequence[str]
+    ) -> tuple[dict[str, str], set[str]]:
+        """Returns the digests of the running units that lack the new settings, and the units with another plan."""
         node = self.node
         plan = new.plan
         digests_before = {unit.id: unit.digest for unit in node.plan.units} if node.plan else {}
@@ -420,7 +441,31 @@ class SettingsApplier:
         }
         running = node.supervisor.running_digests()
         stale = {unit: running[unit] for unit in (*stale_units, *unresized) if unit in running}
-        node.applied.put_in_force(new.revision, stale, changed | unresized, unix_seconds())
+        return stale, changed | unresized
+
+    def _record_entry(
+        self,
+        origin: Origin,
+        snapshot: SettingsSnapshot,
+        stale: Mapping[str, str],
+        changed: Collection[str] = (),
+    ) -> None:
+        """Adds the settings in force to the history in memory, unless they are its last entry."""
+        node = self.node
+        entry = Entry(
+            at_unix_seconds=unix_seconds(),
+            source=origin.source,
+            revision=origin.revision,
+            outcome=EntryOutcome.UNAPPLIED if node.only_reloaded else EntryOutcome.APPLIED,
+            digest=settings_digest(node.settings),
+            files=node.settings_copies,
+            units={unit.id: unit.digest for unit in node.plan.units} if node.plan else {},
+            changed_units=tuple(sorted(changed)),
+            old_runs=tuple(filter(None, map(node.supervisor.instance, sorted(origin.relinked)))),
+            snapshot=snapshot,
+        )
+        history = node.history.settings.with_values(settings_file=str(node.settings_file))
+        node.history.settings = history.with_accepted(entry, stale)
 
     def _report_problems(self, plan: NodePlan, programs: list[str]) -> None:
         """Adds an event for each new problem with a plugin, a program or a left-out engine, once while it lasts."""
@@ -466,7 +511,7 @@ class SettingsApplier:
         following = units_with_old_cluster(node, plan)
         node.joined = node.pool_members()
         handle_ssd_changes(node, new)
-        self._record_applied_settings(new, reply.stale_units)
+        stale_digests, changed_units = self._find_stale_and_changed(new, reply.stale_units)
         if restart_changed or settings != node.settings:
             node.only_reloaded = not restart_changed
         node.settings = settings
@@ -474,6 +519,7 @@ class SettingsApplier:
         if settings is self._requested_settings:
             node.set_settings_copies(self._requested_copies)
         node.set_plan(plan)
+        self._record_entry(new.origin, new.revision, stale_digests, changed_units)
         self._last_applied = plan
         node.adjusted = new.adjusted
         self._inventory_gaps = new.inventory_gaps
@@ -482,7 +528,9 @@ class SettingsApplier:
             node.plan_state = PlanState.INCOMPLETE if new.inventory_gaps else PlanState.COMPLETE
         await self._on_plan()
         node.supervisor.wake()
-        await write_in_thread(node.applied.save)
+        # No unit needs the file to run, so a full disk refuses no settings for its sake.
+        with suppress_and_log("save the history", StateError):
+            await write_in_thread(node.history.save)
         self._report_problems(plan, await asyncio.to_thread(writable_program_warnings, plan))
         changed = len(reply.stale_units) + len(reply.changed_down_units)
         if written or changed or reply.new_units or reply.removed_units:
@@ -501,7 +549,7 @@ class SettingsApplier:
             if view is not None and is_down and plan.unit(view.id) is not None:
                 node.supervisor.request_start(view.id)
         if restart_changed:
-            queue_changed_restarts(node, plan, {*new.edited, *new.gateway.restarts})
+            queue_changed_restarts(node, plan, {*new.edited, *new.origin.relinked, *new.gateway.restarts})
         else:
             for unit in following:
                 node.queue_restart(Restart(unit, "settings", "[cluster] or the node's name has changed"))

@@ -14,13 +14,12 @@ from kvtierd.base.wording import unit_name
 from kvtierd.cluster.membership import Membership
 from kvtierd.errors import StateError
 from kvtierd.node.access import HostAccess
+from kvtierd.node.history.store import HistoryStore
 from kvtierd.node.host_setup import HugepageState
 from kvtierd.node.restart_queue import Restart, RestartQueue
-from kvtierd.node.stores.applied_settings import AppliedSettings
 from kvtierd.node.stores.detached_engines import WEIGHTS_GUARD, WEIGHTS_HASH, DetachedEngines
 from kvtierd.node.stores.guard_reports import GuardReports
 from kvtierd.node.stores.hit_proofs import HitProofs, ProofVerdict
-from kvtierd.node.stores.plan import migrate_applied_settings
 from kvtierd.plan.adjustments import NO_ADJUSTMENTS, Adjustments
 from kvtierd.plan.engines.pool_wait import spanned_nodes
 from kvtierd.plan.model import NodePlan, PoolPlan, UnitSpec
@@ -88,7 +87,7 @@ class Node:
         joined: By unit and instance id, the pool of the earlier plan under which each member has joined.
             ``SettingsApplier`` fills it from ``pool_members`` just before it replaces the plan.
         membership: Its place in its cluster, which may be a cluster of one.
-        applied: The settings that the units run with, and the last changes.
+        history: The settings that it was given, and how they fared.
         detached: The engines whose L3 an operator or the policy has detached.
         guards: What the engines' pool guards report.
         proofs: What the proofs of the engines' hits have found.
@@ -116,16 +115,15 @@ class Node:
     hugepages: HugepageState = dataclasses.field(default_factory=HugepageState)
     joined: dict[tuple[str, str | None], PoolPlan] = dataclasses.field(default_factory=dict)
     membership: Membership = dataclasses.field(init=False)
-    applied: AppliedSettings = dataclasses.field(init=False)
+    history: HistoryStore = dataclasses.field(init=False)
     detached: DetachedEngines = dataclasses.field(init=False)
     guards: GuardReports = dataclasses.field(init=False)
     proofs: HitProofs = dataclasses.field(init=False)
     paused: str | None = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
-        migrate_applied_settings(self.state_dir)
         self.membership = Membership(lambda: self.settings, lambda: self.name)
-        self.applied = AppliedSettings(self.state_dir, self.events.report_damaged_file)
+        self.history = HistoryStore(self.state_dir, self.settings_file, self.events.report_damaged_file)
         self.detached = DetachedEngines(self.state_dir / L3_DETACHED.name, self.events.report_damaged_file)
         self.guards = GuardReports(self.state_dir)
         self.proofs = HitProofs(self.state_dir, self.events.report_damaged_file)

@@ -13,6 +13,7 @@ from kvtierd.base.tasks import Job, run_shielded, suppress_and_log, wait_for_eve
 from kvtierd.base.wording import join_names
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import ClusterError, KvtierError, StateError
+from kvtierd.node.history.entries import Entry, EntryOutcome, Origin, Source
 from kvtierd.node.state import Node
 from kvtierd.revisions.exchange import AWAITED_SECONDS, RevisionExchange
 from kvtierd.revisions.host_check import CheckedChange, HostCheck
@@ -31,6 +32,7 @@ from kvtierd.revisions.model import (
 from kvtierd.revisions.order import find_awaited_hosts, has_ended
 from kvtierd.rollout.verdict.checks import RolloutCheck, RolloutVerdict
 from kvtierd.rollout.verdict.judge import ChangeJudge
+from kvtierd.rollout.weight_links import switch_links
 from kvtierd.settings.copies import FileCopy
 from kvtierd.settings.restore import replace_file
 from kvtierd.units.views import UnitView
@@ -39,6 +41,7 @@ QUICK_RETRY_SECONDS = 3.0  # for an obstacle that is found without planning
 RETRY_SECONDS = 30.0
 NOTICE_SECONDS = 5.0  # in which the traffic monitor notices a restart
 _FOUND_WITHOUT_PLANNING = frozenset({NOT_ALLOWED, OWN_EDITS, "revision.edited-drop-in"})
+_NOT_WRITTEN = frozenset({"settings.not-written", "weights.not-switched"})
 _CHANGED_MEANWHILE = "revision.files-changed"
 
 
@@ -60,7 +63,7 @@ class RevisionFollower:
         exchange: RevisionExchange,
         host: HostCheck,
         judge: ChangeJudge,
-        apply: Callable[[Sequence[str]], Awaitable[pb.ReloadReply]],
+        apply: Callable[[Sequence[str], Origin], Awaitable[pb.ReloadReply]],
     ) -> None:
         self.job = Job("follow the cluster's revision")
         self.waits_for = ""
@@ -157,20 +160,19 @@ class RevisionFollower:
         ledger = self._ledger
         async with self._files_lock:
             text = self.wanted_text(revision)
-            if ledger.is_withdrawn and ledger.entry.replaced_own_edits:
-                text = ledger.entry.replaced_text
-            has_nothing_to_undo = ledger.is_withdrawn and ledger.entry.replaced_text is None
+            replaced = ledger.replaced
+            if ledger.is_withdrawn and replaced and ledger.entry.replaced_own_edits:
+                text = text_of(replaced.files[0])
+            has_nothing_to_undo = ledger.is_withdrawn and replaced is None
             if text is None or (has_nothing_to_undo and self.runs(text)):
                 return None
             try:
                 files = await self._host.read_files()
             except ClusterError as error:
-                if error.stable_code == NOT_ALLOWED and self.runs(text):
+                if error.stable_code == NOT_ALLOWED and self.runs(text) and not revision.content.links:
                     return None  # somebody else brings its files, such as a playbook
                 raise
-        is_forced = (
-            revision.drops_own_edits and not ledger.is_withdrawn and ledger.entry.replaced_text is None
-        )
+        is_forced = revision.drops_own_edits and not ledger.is_withdrawn and replaced is None
         has_text = _digest(text_of(files[0])) == _digest(text)
         if not is_forced and not has_text and self._host.has_own_edits(files[0], revision):
             raise ClusterError(
@@ -178,7 +180,8 @@ class RevisionFollower:
                 hint=OWN_EDITS_HINT,
                 code=OWN_EDITS,
             )
-        return await self._host.check(files, text, is_private=revision.is_private)
+        links = ledger.links_for(revision.earlier if ledger.is_withdrawn else revision.content)
+        return await self._host.check(files, text, links, is_private=revision.is_private)
 
     async def _await_turn(self) -> bool:
         """Waits until this host may go on, and returns whether it is among the first. A failure ends no wait."""
@@ -224,7 +227,7 @@ class RevisionFollower:
             )
         except KvtierError as error:
             # A host's own trouble is no verdict on the change. It blocks this host, which tries again.
-            cannot_write = isinstance(error, StateError) or error.stable_code == "settings.not-written"
+            cannot_write = isinstance(error, StateError) or error.stable_code in _NOT_WRITTEN
             if ledger.is_withdrawn or cannot_write or error.stable_code in {_CHANGED_MEANWHILE, NOT_ALLOWED}:
                 raise
             verdict = RolloutVerdict.BAD
@@ -291,7 +294,7 @@ class RevisionFollower:
     async def _write_and_apply(
         self, revision: ClusterRevision, change: CheckedChange, retired_names: Sequence[str]
     ) -> pb.ReloadReply:
-        """Replaces the main file and applies it. If that is refused, the file is put back, so that it does not lie."""
+        """Replaces the links and the main file, and applies them. If that is refused, they are put back."""
         ledger = self._ledger
         entry = ledger.entry
         goes_back = ledger.is_withdrawn
@@ -302,24 +305,26 @@ class RevisionFollower:
             old = change.files[0]
             is_own = self._host.has_own_edits(old, revision)
             before = ledger.written_digests
-            if entry.replaced_text is None:
-                # Where the CA's copy is this very file, the operator has written the new text into it already.
-                is_written = _digest(text_of(old)) == _digest(text_of(change.main))
-                in_force = self._node.settings_copies or change.files
-                entry.replaced_text = text_of(in_force[0] if is_written else old)
+            if ledger.replaced is None:
+                self._record_replaced(change)
                 entry.replaced_own_edits = is_own
             restores_own_edits = goes_back and entry.replaced_own_edits
             after = before if restores_own_edits else (_digest(text_of(change.main)),)
             # Saved first: after a crash the file may have either text, and neither is an edit of this host.
             ledger.record_written(*after, *(() if is_own else (_digest(text_of(old)),)))
             await self._save(is_needed=not goes_back)
-            await self._replace_file(old, change.main, keeps_backup=is_own or not before)
+            source = Source.WITHDRAWAL if goes_back else Source.REVISION
             try:
-                reply = await self._apply(retired_names)
+                # The links first: a start keeps the old target while its weights_id is the old one, but not the reverse.
+                await switch_links(self._node.access.view, change.links.targets)
+                await self._replace_file(old, change.main, keeps_backup=is_own or not before)
+                reply = await self._apply(
+                    retired_names, Origin(source, revision.number, change.links.relinked)
+                )
             except KvtierError:
-                if not self.runs(text_of(change.main)):
-                    await self._replace_file(change.main, old, keeps_backup=False)
-                    self._node.plan_problem = None
+                in_force = self._node.history.settings.in_force
+                if (in_force.source, in_force.revision) != (source, revision.number):
+                    await self._put_back(change)
                 raise
             if goes_back or revision.is_rollback:
                 self._node.restarts.mark_rollback()
@@ -327,6 +332,28 @@ class RevisionFollower:
         what = "the way back from revision" if goes_back else "revision"
         self._node.events.add("info", "revision.applied", f"{what} {revision.number} is applied")
         return reply
+
+    def _record_replaced(self, change: CheckedChange) -> None:
+        """Notes in the history what the newest revision is about to replace."""
+        node = self._node
+        # Where the CA's copy is this very file, the operator has written the new text into it already.
+        is_written = _digest(text_of(change.files[0])) == _digest(text_of(change.main))
+        replaced = Entry(
+            at_unix_seconds=unix_seconds(),
+            source=Source.FILE,
+            outcome=EntryOutcome.UNAPPLIED,
+            files=node.settings_copies if is_written and node.settings_copies else change.files,
+            replaced_by=self._ledger.entry.signed.id,
+            replaced_links=change.links.earlier,
+        )
+        node.history.settings = node.history.settings.with_replaced(replaced)
+
+    async def _put_back(self, change: CheckedChange) -> None:
+        """Undoes as much of a change that was not applied as has been written, so that the files do not lie."""
+        if not self.runs(text_of(change.main)) and await self._host.read_files() != change.files:
+            await self._replace_file(change.main, change.files[0], keeps_backup=False)
+            self._node.plan_problem = None
+        await switch_links(self._node.access.view, change.links.earlier)
 
     async def _save(self, *, is_needed: bool) -> None:
         """Saves the ledger. Raises ``StateError`` only if ``is_needed``: a full disk must not block the way back."""

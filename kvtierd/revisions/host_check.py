@@ -2,7 +2,8 @@
 
 import asyncio
 import dataclasses
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
+from pathlib import Path
 
 from google.protobuf import json_format
 
@@ -13,10 +14,14 @@ from kvtierd.errors import ClusterError, KvtierError
 from kvtierd.node.apply import SettingsApplier
 from kvtierd.node.applying.candidate import CandidatePlan
 from kvtierd.node.state import Node
+from kvtierd.plan.engines.identity import path_on_host
 from kvtierd.plan.engines.pool_wait import spanned_nodes
+from kvtierd.plan.units import engine_id
 from kvtierd.revisions.ledger import Ledger
 from kvtierd.revisions.main_file import are_revisions_allowed, digest_of, text_of, with_text
 from kvtierd.revisions.model import NOT_ALLOWED, ClusterRevision, Effect, Obstacle, Preview
+from kvtierd.rollout.records import RolloutRecord
+from kvtierd.rollout.weight_links import LinkChange, plan_links
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy, copy_settings_files, load_copies
 from kvtierd.units.unit_state import UnitState
@@ -35,6 +40,7 @@ class CheckedChange:
 
     files: tuple[FileCopy, ...]
     main: FileCopy
+    links: LinkChange
     cost: pb.ReloadReply
     effect: Effect
     served_names: frozenset[str]
@@ -50,11 +56,13 @@ class HostCheck:
     def __init__(
         self,
         node: Node,
+        units: RolloutRecord,
         ledger: Ledger,
         applier: SettingsApplier,
         names_in_use: Callable[[], Collection[str]],
     ) -> None:
         self._node = node
+        self._units = units
         self._ledger = ledger
         self._applier = applier
         self._names_in_use = names_in_use
@@ -85,29 +93,38 @@ class HostCheck:
         digest = digest_of(text_of(main))
         return digest not in known and (text is None or digest != digest_of(text))
 
-    async def check(self, files: tuple[FileCopy, ...], text: str, *, is_private: bool) -> CheckedChange:
-        """Returns what this text would change in place of the first of ``files``. Raises ``KvtierError``."""
+    async def check(
+        self, files: tuple[FileCopy, ...], text: str, targets: Mapping[str, str], *, is_private: bool
+    ) -> CheckedChange:
+        """Returns what these links, and this text in place of the main file, would change. Raises ``KvtierError``."""
         node = self._node
         main = with_text(files[0], text, is_private=is_private)
         copies = (main, *files[1:])
         self._refuse_edited_drop_ins(files[1:])
         settings = await asyncio.to_thread(load_copies, node.settings_file, copies)
         self._refuse_shared_changes(settings)
-        self._refuse_new_weights_id(settings)
+        loaded = {unit: last.contents.real_paths for unit, last in self._units.loaded.items()}
+        links = await plan_links(targets, loaded)
+        self._refuse_wrong_weights_id(settings, links)
         try:
             async with asyncio.timeout(CHECK_SECONDS):
-                cost, candidate = await self._applier.preview_plan(copies)
+                cost, candidate = await self._applier.preview_plan(copies, links.relinked)
         except TimeoutError:
             raise ClusterError(
                 f"no plan was made within {CHECK_SECONDS:g} s",
                 hint="kvtierctl doctor there shows what hangs",
                 code="revision.no-plan",
             ) from None
+        for link, target in links.targets.items():
+            if target != links.earlier[link]:
+                cost.changed_settings.add(key=f"link {link}", old=links.earlier[link], new=target)
         units = self._units_that_run(cost)
         ties = tuple(sorted(set(self._find_ties(candidate, units)))) if candidate else ()
         names = candidate.revision.served_names.values() if candidate else ()
         effect = Effect(units=units, ties=ties, removes_units=bool(cost.removed_units))
-        return CheckedChange(files, main, cost, effect, frozenset(name for each in names for name in each))
+        return CheckedChange(
+            files, main, links, cost, effect, frozenset(name for each in names for name in each)
+        )
 
     async def preview(self, draft: ClusterRevision) -> Preview:
         """Returns what the draft would do here, or what is against it."""
@@ -120,15 +137,18 @@ class HostCheck:
                 has_own_edits=self.has_own_edits(files[0], draft) if is_known else None,
             )
             text = self._ledger.text_for(draft.content) or text_of(files[0])
-            change = await self.check(files, text, is_private=draft.is_private)
+            change = await self.check(
+                files, text, self._ledger.links_for(draft.content), is_private=draft.is_private
+            )
         except KvtierError as error:
             return preview.model_copy(update={"obstacle": Obstacle.of(error)})
-        in_force = self._node.applied.in_force
+        in_force = self._node.history.settings.in_force.snapshot
         served_now = (
             {name for names in in_force.served_names.values() for name in names} if in_force else set()
         )
         found = {
             "effect": change.effect,
+            "links": tuple(change.links.targets),
             "cost": json_format.MessageToDict(change.cost),
             "names_in_use": tuple(sorted(served_now.intersection(self._names_in_use()))),
             "names_after": tuple(sorted(change.served_names)),
@@ -175,28 +195,30 @@ class HostCheck:
                 code="revision.needs-restart",
             )
 
-    def _refuse_new_weights_id(self, new: Settings) -> None:
-        """Raises ``ClusterError`` if an engine of this host gets another ``weights_id`` for the same path.
+    def _refuse_wrong_weights_id(self, new: Settings, links: LinkChange) -> None:
+        """Raises ``ClusterError`` if an engine's ``weights_id`` and the files under its path would not change together.
 
-        No revision moves the files. Where they stay as they were, or stay changed on the way back, the id would name
-        other weights than on the peers, and blocks would give wrong answers.
+        The id would name other weights than on the peers, and blocks would give wrong answers.
         """
         node = self._node
         before = {engine.model: engine.weights_id for engine in node.settings.engine}
         kept = {(engine.model, engine.weights_id) for engine in node.settings.engine}
-        for engine in new.engine:
-            is_here = not engine.nodes or node.name in engine.nodes
-            is_named = engine.weights_id is not None or before.get(engine.model) is not None
-            if (
-                is_here
-                and is_named
-                and engine.model in before
-                and (engine.model, engine.weights_id) not in kept
-            ):
+        for engine in (each for each in new.engine if not each.nodes or node.name in each.nodes):
+            unit = engine_id(engine.name)
+            path = Path(path_on_host(engine.model, engine.mounts))
+            has_new_id = engine.model in before and (engine.model, engine.weights_id) not in kept
+            if unit in links.relinked and engine.weights_id == self._units.loaded[unit].weights.stated:
                 raise ClusterError(
-                    f"a revision cannot change the weights_id of engine {engine.name} while its model stays",
+                    f"engine {engine.name} would keep its weights_id with other weights",
+                    why="the blocks of the old weights would give wrong answers",
+                    hint="change weights_id in the same revision",
+                    code="revision.weights-id",
+                )
+            if has_new_id and not any(map(path.is_relative_to, links.targets)):
+                raise ClusterError(
+                    f"engine {engine.name} would get another weights_id, and perhaps keep its files",
                     why="a host that still has the old files would share its blocks with those that have the new ones",
-                    hint="give the new weights a path of their own in model; or follow docs/recipes.md#change-weights",
+                    hint=f"add --link {path}=TARGET, or give the new weights a path of their own in model",
                     code="revision.weights-id",
                 )
 
@@ -224,7 +246,7 @@ class HostCheck:
             old = node.plan.unit(spec.id) if node.plan is not None else None
             loaded_before = old and old.setup and (old.setup.model, old.setup.weights, old.setup.image)
             has_other_weights = loaded_before != (spec.setup.model, spec.setup.weights, spec.setup.image)
-            if spec.setup.role != "both" and has_other_weights:
+            if spec.setup.role != "both" and (has_other_weights or spec.id in new.origin.relinked):
                 yield f"prefill and decode of {spec.setup.model}"
 
 

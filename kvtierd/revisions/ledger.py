@@ -1,17 +1,17 @@
-"""What one node knows of the cluster's revisions, and how far it is with the newest. It is stored in one file."""
+"""What one node knows of the cluster's revisions, and how far it is with the newest."""
 
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict
 
 from kvtierd.base.clock import unix_seconds
-from kvtierd.base.state_file import StateFile
-from kvtierd.base.state_formats import REVISIONS
 from kvtierd.base.tasks import survive_errors, write_in_thread
+from kvtierd.node.history.entries import Entry
 from kvtierd.node.state import Node
+from kvtierd.revisions.main_file import text_of
 from kvtierd.revisions.model import (
     DRAFT_NUMBER,
     ClusterRevision,
@@ -32,13 +32,8 @@ LATE_FAILURE_SECONDS = 3600.0
 HISTORY_CHANGE_CHARS = 200
 
 
-class Entry(BaseModel):
-    """One revision on this node.
-
-    Attributes:
-        replaced_text: The main file before this revision first replaced it; ``None`` if it never has.
-        replaced_own_edits: That file had edits of this host, which the way back restores.
-    """
+class Received(BaseModel):
+    """One revision on this node. ``replaced_own_edits``: it has dropped edits of this host, which the way back restores."""
 
     model_config = ConfigDict(hide_input_in_errors=True)
 
@@ -46,12 +41,11 @@ class Entry(BaseModel):
     signed: SignedRevision
     failure: RevisionFailure | None = None
     settled_unix_seconds: float | None = None
-    replaced_text: str | None = Field(None, repr=False)
     replaced_own_edits: bool = False
 
 
 class _Stored(BaseModel):
-    """The file's content.
+    """The revisions' part of the node's history.
 
     Attributes:
         entries: Oldest first.
@@ -61,7 +55,7 @@ class _Stored(BaseModel):
 
     model_config = ConfigDict(hide_input_in_errors=True)
 
-    entries: list[Entry] = []
+    entries: list[Received] = []
     rival: SignedRevision | None = None
     report: HostReport | None = None
     written_digests: tuple[str, ...] = ()
@@ -76,12 +70,10 @@ class Ledger:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._file = StateFile(node.state_dir / REVISIONS.name, REVISIONS, node.events.report_damaged_file)
         self._listeners: list[Callable[[], object]] = []
-        self._save_lock = asyncio.Lock()
         self._accept_lock = asyncio.Lock()
         empty: tuple[_Stored, ClusterRevision | None] = (_Stored(), None)
-        self._stored, self.revision = self._file.load(self._parse, empty)
+        self._stored, self.revision = node.history.load("revisions", self._parse, empty)
 
     def _parse(self, content: dict[str, Any]) -> tuple[_Stored, ClusterRevision | None]:
         stored = _Stored.model_validate(content)
@@ -98,7 +90,7 @@ class Ledger:
     # -- what is known; all but ``offer`` and ``history`` need a revision
 
     @property
-    def entry(self) -> Entry:
+    def entry(self) -> Received:
         return self._stored.entries[-1]
 
     @property
@@ -127,8 +119,27 @@ class Ledger:
         """Returns what this host's main file is to hold for this content; ``None`` if the file stays as it is."""
         if content.text is not None:
             return content.text
-        later = (entry for entry in self._stored.entries if entry.number > content.number)
-        return next((entry.replaced_text for entry in later if entry.replaced_text is not None), None)
+        replaced = self.list_replaced(content.number)
+        return text_of(replaced[0].files[0]) if replaced else None
+
+    def links_for(self, content: Content) -> dict[str, str]:
+        """Returns the targets that this host's links had under this content, or else those that it names."""
+        replaced = self.list_replaced(content.number)
+        earlier = {
+            link: target for entry in reversed(replaced) for link, target in entry.replaced_links.items()
+        }
+        return earlier if replaced else content.links
+
+    def list_replaced(self, number: int) -> list[Entry]:
+        """Returns the entries of this host that the revisions after this number have replaced, the earliest first."""
+        by_revision = {each.replaced_by: each for each in self._node.history.settings.entries if each.files}
+        later = [each.signed.id for each in self._stored.entries if each.number > number]
+        return [by_revision[revision_id] for revision_id in later if revision_id in by_revision]
+
+    @property
+    def replaced(self) -> Entry | None:
+        """The entry that the newest revision has replaced here, if it has."""
+        return next(iter(self.list_replaced(self.entry.number - 1)), None)
 
     def offer(self, other: Offer | None) -> Offer:
         """Returns what to tell a node or kvtierctl whose last offer was ``other``; ``None`` if that is unknown."""
@@ -179,7 +190,7 @@ class Ledger:
                 return
             else:
                 return
-        self._stored.entries.append(Entry(number=revision.number, signed=signed))
+        self._stored.entries.append(Received(number=revision.number, signed=signed))
         del self._stored.entries[:-KEPT_REVISIONS]
         self._stored.rival = None
         self.revision = revision
@@ -219,8 +230,8 @@ class Ledger:
 
     async def save(self) -> None:
         """Raises ``StateError``."""
-        async with self._save_lock:
-            await write_in_thread(self._file.write, self._stored.model_dump(mode="json"))
+        self._node.history.put("revisions", self._stored.model_dump(mode="json"))
+        await write_in_thread(self._node.history.save)
 
     async def _publish(self) -> None:
         for listener in self._listeners:
@@ -230,7 +241,7 @@ class Ledger:
             await self.save()
 
 
-def _history_row(entry: Entry) -> HistoryRow:
+def _history_row(entry: Received) -> HistoryRow:
     revision = unpack_revision(entry.signed)
     failure = entry.failure
     failed = "withdrawn" if revision.takes_back else "failed"

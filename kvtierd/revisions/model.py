@@ -60,10 +60,12 @@ class Content(JsonMessage):
         number: The revision that has brought the text.
         text: ``None`` stands for the file that each host had up to that revision, as before the first one. kvtierctl
             signs no text that a node has given it, or that node could have any text signed.
+        links: The targets that this revision gives to links of weights.
     """
 
     number: Number
     text: str | None = Field(None, repr=False)
+    links: Annotated[dict[str, str], Field(max_length=MAX_NAMES)] = {}
 
 
 class ClusterRevision(JsonMessage):
@@ -229,6 +231,7 @@ class Preview(JsonMessage):
         cost: A ``ReloadReply`` as JSON.
         names_in_use: Those that its engines serve now, and that clients ask for.
         names_after: Those that its engines would serve.
+        links: Those of the draft's that it has; ``None`` from a release that switches none.
     """
 
     obstacle: Obstacle | None = None
@@ -238,6 +241,7 @@ class Preview(JsonMessage):
     cost: dict[str, Any] = {}
     names_in_use: Names = ()
     names_after: Names = ()
+    links: Names | None = None
 
 
 class HistoryRow(JsonMessage):

@@ -102,11 +102,17 @@ def _find_hidden_values(*contents: Content) -> set[str]:
     return hidden
 
 
-def is_signed_already(head: Head, text: str | None, previews: Mapping[str, Preview]) -> bool:
-    """Returns whether the newest revision has this text, and either is on its way or has left nothing to do."""
-    if head.revision is None or head.revision.content.text != text or head.has_failed or head.has_rival:
+def is_signed_already(head: Head, content: Content, previews: Mapping[str, Preview]) -> bool:
+    """Returns whether the newest revision has this content, and either is on its way or has left nothing to do."""
+    if (
+        head.revision is None
+        or head.revision.content.text != content.text
+        or head.has_failed
+        or head.has_rival
+    ):
         return False
-    if any(preview.has_own_edits for preview in previews.values()):
+    has_other_links = not content.links.items() <= head.revision.content.links.items()
+    if has_other_links or any(preview.has_own_edits for preview in previews.values()):
         return False
     has_work = any(
         preview.effect.units or preview.cost.get("changedSettings") for preview in previews.values()
@@ -125,6 +131,8 @@ def complete_revision(
 ) -> ClusterRevision:
     """Returns the draft as the revision to sign. Raises ``ClusterError`` if a host would refuse it, or lose its edits."""
     _refuse_obstacles(previews)
+    if not draft.is_rollback:
+        _refuse_unknown_links(previews, draft.content.links)
     known = draft.known_files or _find_common_file(previews)
     if not draft.drops_own_edits:
         _refuse_own_edits(previews, known, draft.content.text)
@@ -159,6 +167,17 @@ def _refuse_obstacles(previews: Mapping[str, Preview]) -> None:
         hint=first.hint,
         code=first.code,
     )
+
+
+def _refuse_unknown_links(previews: Mapping[str, Preview], links: Mapping[str, str]) -> None:
+    """Raises ``ClusterError`` if a host would take the revision without its links, or none has one of them."""
+    found = {name: preview.links for name, preview in previews.items() if not preview.obstacle}
+    if links and (too_old := [name for name, known in found.items() if known is None]):
+        message = f"nothing was changed: kvtierd on {join_names(too_old)} is too old to switch a link"
+        raise ClusterError(message, hint="upgrade it", code="revision.unknown-link")
+    if unknown := sorted(set(links).difference(*filter(None, found.values()))):
+        message = f"nothing was changed: no host has the link {unknown[0]} and its target"
+        raise ClusterError(message, hint="name it as the engine's model does", code="revision.unknown-link")
 
 
 def _refuse_own_edits(previews: Mapping[str, Preview], known: tuple[str, ...], text: str | None) -> None:

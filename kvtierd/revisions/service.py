@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import json
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from pathlib import Path
 
@@ -12,6 +13,8 @@ from kvtierd.cluster.peers.server import RevisionHandlers
 from kvtierd.control.handlers import verb
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.node.apply import SettingsApplier
+from kvtierd.node.history.differences import describe_history
+from kvtierd.node.history.entries import Origin
 from kvtierd.node.state import Node
 from kvtierd.revisions.exchange import RevisionExchange
 from kvtierd.revisions.follower import RevisionFollower
@@ -30,6 +33,7 @@ from kvtierd.revisions.model import (
 from kvtierd.revisions.order import find_awaited_hosts
 from kvtierd.revisions.signature import verify_revision
 from kvtierd.rollout.client_verdicts import BadChange
+from kvtierd.rollout.records import RolloutRecord
 from kvtierd.rollout.verdict.checks import RolloutVerdict
 from kvtierd.rollout.verdict.judge import ChangeJudge
 
@@ -58,9 +62,10 @@ class RevisionService:
     def __init__(
         self,
         node: Node,
+        units: RolloutRecord,
         applier: SettingsApplier,
         judge: ChangeJudge,
-        apply: Callable[[Sequence[str]], Awaitable[pb.ReloadReply]],
+        apply: Callable[[Sequence[str], Origin], Awaitable[pb.ReloadReply]],
         names_in_use: Callable[[], Collection[str]],
         find_bad_change: Callable[[], BadChange | None],
     ) -> None:
@@ -69,7 +74,7 @@ class RevisionService:
         self._failing = Job("fail a revision that turns clients away")
         self.ledger = Ledger(node)
         self._exchange = RevisionExchange(node, self.ledger)
-        self._host = HostCheck(node, self.ledger, applier, names_in_use)
+        self._host = HostCheck(node, units, self.ledger, applier, names_in_use)
         self._follower = RevisionFollower(node, self.ledger, self._exchange, self._host, judge, apply)
         self._exchanging = Job("pass revisions on")
         self._is_closed = False
@@ -165,9 +170,14 @@ class RevisionService:
         return self.ledger.history(HistoryQuery.decode(data).number).encode()
 
     @verb("Revisions")
-    def revisions(self) -> pb.RevisionsReply:
-        """Returns the history of the revisions, without their texts."""
-        return pb.RevisionsReply(history_json=self.ledger.history().encode().decode())
+    async def revisions(self) -> pb.RevisionsReply:
+        """Returns the node's history and the cluster's revisions, without their texts."""
+        entries = await asyncio.to_thread(
+            describe_history, self._node.history.settings, self._node.settings_file
+        )
+        return pb.RevisionsReply(
+            history_json=self.ledger.history().encode().decode(), entries_json=json.dumps(entries)
+        )
 
     # -- the status
 

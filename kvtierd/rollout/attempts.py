@@ -1,4 +1,4 @@
-"""Follows the units' attempts, stores them in ``changes.json``, and exchanges them with the peers in heartbeats."""
+"""Follows the units' attempts, stores them in the node's history, and exchanges them with the peers in heartbeats."""
 
 import dataclasses
 import itertools
@@ -7,8 +7,6 @@ import secrets
 from collections.abc import Callable, Iterator, Mapping
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
-from kvtierd.base.state_file import StateFile
-from kvtierd.base.state_formats import CHANGES
 from kvtierd.base.tasks import Job, suppress_and_log
 from kvtierd.cluster.peers.facts import Attempt, NodeFacts, Replica
 from kvtierd.cluster.peers.limits import to_line
@@ -75,8 +73,7 @@ class AttemptTracker:
         self._node = node
         self._identities = identities
         self._is_suspect = is_suspect
-        self._file = StateFile(node.state_dir / CHANGES.name, CHANGES, node.events.report_damaged_file)
-        self.record = self._file.load(_parse_rollout_record, RolloutRecord())
+        self.record = node.history.load("units", _parse_rollout_record, RolloutRecord())
         self.stopped_units: set[str] = set()
         self._started_units: set[str] = set()  # by this daemon
         # By unit, the change of its last ready run. A new daemon knows none, and lets one engine go alone again.
@@ -127,9 +124,10 @@ class AttemptTracker:
         """Saves the rollout record if it has changed, and sends new attempts to the peers in a heartbeat."""
         snapshot = self.record.snapshot()
         if snapshot != self._saved:
-            with suppress_and_log("save the attempts at changes", StateError):  # the next round tries again
-                self._file.write(self.record.model_dump(mode="json"))
-                self._saved = snapshot
+            self._saved = snapshot
+            self._node.history.put("units", self.record.model_dump(mode="json"))
+            with suppress_and_log("save the attempts at changes", StateError):  # a later round tries again
+                self._node.history.save()
         news = (self.record.own_attempts, self.record.disproved)
         if news != self._announced and self._node.membership.is_clustered:
             is_sent = self._node.membership.send_heartbeats()

@@ -7,17 +7,15 @@ import os
 from pathlib import Path
 from typing import NamedTuple
 
-from kvtierd.base.state_formats import GOOD_SETTINGS
 from kvtierd.base.wording import join_names
 from kvtierd.cluster.certificates.validation import resolve_node_name
 from kvtierd.errors import KvtierError, SettingsError
+from kvtierd.node.history.entries import Entry, SettingsHistory, voters_of
+from kvtierd.node.history.reading import find_state_directory, is_history_of, read_history
 from kvtierd.node.host_setup import load_stored_plan
 from kvtierd.node.state import FallbackSettings
-from kvtierd.node.stores.applied_settings import AppliedSettings
 from kvtierd.rollout.boot_record import BootRecord
 from kvtierd.rollout.edits import guarded_settings
-from kvtierd.rollout.good_settings import GoodSettings, SettingsHistory, voters_of
-from kvtierd.rollout.settings_history_file import find_state_directory, is_history_of, read_settings_history
 from kvtierd.settings import Settings, load_settings
 from kvtierd.settings.copies import load_copies
 from kvtierd.settings.difference import setting_values
@@ -70,7 +68,7 @@ def _choose_fallback(main_file: Path, mistake: str, *, has_network: bool) -> Sta
     if not os.access(main_file, os.F_OK):
         raise SettingsError("the file may have been removed on purpose", hint=INVALID_FILE_HINT)
     state, history = _find_history(main_file)
-    good = history.entries[-1]
+    good = history.good[-1]
     settings = _load_entry(main_file, good, state)
     if not BootRecord(Path(settings.paths.runtime)).allows_fallback():
         raise SettingsError("only the first start after a boot does that", hint=INVALID_FILE_HINT)
@@ -79,7 +77,7 @@ def _choose_fallback(main_file: Path, mistake: str, *, has_network: bool) -> Sta
     if guarded := _guarded_changes(good, settings, history):
         # The node then goes on as it did before the boot.
         why = f"those that proved good would take back the change of {join_names(guarded)}"
-        applied = history.last_applied or good
+        applied = history.applied[-1]
         settings = _load_entry(main_file, applied, state)
         if _guarded_changes(applied, settings, history):
             hint = f"correct the file, and start kvtierd; only if that change may go, run {LAST_GOOD_COMMAND} instead"
@@ -94,17 +92,17 @@ def _find_history(main_file: Path) -> tuple[Path, SettingsHistory]:
     """Returns the state directory and its history, which has settings that proved good. Raises ``SettingsError``."""
     try:
         state = find_state_directory(main_file)
-        history = read_settings_history(state / GOOD_SETTINGS.name)
+        history = read_history(state, main_file)
     except KvtierError as error:
         raise SettingsError(error.message_with_reason(), hint=_NO_STATE_HINT) from None
-    if not history.entries:
+    if not history.good:
         raise SettingsError(f"{state} has none that proved good", hint=_NO_STATE_HINT)
     if not is_history_of(history, main_file):
         raise SettingsError(f"{state} is the state of {history.settings_file}", hint=_OTHER_NODE_HINT)
     return state, history
 
 
-def _load_entry(main_file: Path, entry: GoodSettings, state: Path) -> Settings:
+def _load_entry(main_file: Path, entry: Entry, state: Path) -> Settings:
     """Returns the settings in a history entry's copies of the files.
 
     Raises ``SettingsError`` if they are invalid or name another state directory.
@@ -119,15 +117,14 @@ def _load_entry(main_file: Path, entry: GoodSettings, state: Path) -> Settings:
     return settings
 
 
-def _guarded_changes(entry: GoodSettings, settings: Settings, history: SettingsHistory) -> list[str]:
+def _guarded_changes(entry: Entry, settings: Settings, history: SettingsHistory) -> list[str]:
     """Returns the names of the differences from the settings last in force that only an operator may undo.
 
     ``settings`` are those of ``entry``. If the values in force were not recorded, any other entry counts as guarded.
     """
-    # Not from the history, which lacks settings that were only reloaded.
-    in_force = AppliedSettings(Path(settings.paths.state), lambda _: None).in_force
+    in_force = history.in_force.snapshot
     if in_force is None:
-        return [] if entry.digest == history.in_force else ["settings that kvtierd has no record of"]
+        return [] if entry.digest == history.in_force.digest else ["settings that kvtierd has no record of"]
     guarded = guarded_settings(setting_values(settings), in_force.values)
     has_other_voters = bool(history.voters) and voters_of(settings) != history.voters
     return [*guarded, "the voters"] if has_other_voters else guarded

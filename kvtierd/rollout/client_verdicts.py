@@ -6,6 +6,7 @@ Nothing here restarts a unit, and nothing here keeps or restores an API key that
 from typing import Final, NamedTuple
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
+from kvtierd.node.history.differences import list_changes
 from kvtierd.node.state import Node
 from kvtierd.rollout.records import RolloutRecord
 from kvtierd.settings.difference import could_restore_api_key
@@ -109,5 +110,5 @@ class ClientVerdicts:
 
     def _may_restore_api_key(self, failure: str) -> bool:
         """Returns whether undoing the last change of settings over this failure could bring back an old API key."""
-        changes = self._node.applied.changes()
+        changes = list_changes(self._node.history.settings)
         return could_restore_api_key(changes[-1].differences if changes else (), failure)

@@ -16,7 +16,7 @@ from kvtierd.cluster.peers.facts import Attempt
 from kvtierd.node.restart_queue import DISCONNECTED, Restart, RestartTarget, Units, WaitReason
 from kvtierd.rollout import halts, turn
 from kvtierd.rollout.records import UnitRolloutRecord
-from kvtierd.rollout.revision import Change
+from kvtierd.rollout.revision import Change, Revision
 from kvtierd.rollout.turn import Absence, ReplicaCount, Stage
 from kvtierd.units.unit_state import UnitState
 from kvtierd.units.views import UnitView
@@ -223,6 +223,18 @@ def why_edit_is_left_out(record: UnitRolloutRecord, planned_settings_id: str) ->
     if record.applied == planned_settings_id or edit.secrets:
         return ""
     return f"it has failed on an edit that nobody applied ({edit.failure})"
+
+
+def why_link_is_left_out(good: Revision | None, new: Revision) -> str:
+    """Returns why a start that nobody has asked for keeps the old target of a link, or "".
+
+    Under the same ``weights_id``, other weights would get the old ones' blocks.
+    """
+    if good is None or not good.weights.stated or good.weights.stated != new.weights.stated:
+        return ""
+    before = good.contents.real_paths
+    moved = [path for path, target in new.contents.real_paths.items() if before.get(path, target) != target]
+    return f"{moved[0]} leads elsewhere now, and its weights_id has not changed" if moved else ""
 
 
 # -- which revision

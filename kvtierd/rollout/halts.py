@@ -13,8 +13,9 @@ from collections.abc import Sequence
 
 from kvtierd.base.wording import unit_name
 from kvtierd.cluster.peers.facts import Attempt
+from kvtierd.node.history.entries import UNREADABLE
 from kvtierd.plan.engines.identity import short_hash
-from kvtierd.rollout.revision import CONTENT_KEYS, HIDDEN, UNREADABLE, Change, Values
+from kvtierd.rollout.revision import CONTENT_KEYS, HIDDEN, Change, Values
 from kvtierd.rollout.turn import Absence, Stage
 
 ROLLBACK_ADVICE = "kvtierctl rollback takes the change back here (other ways: kvtierctl why)"
@@ -93,7 +94,7 @@ def halt_remedies(units: Sequence[str]) -> list[str]:
     """Returns all that an operator can do about the halted restarts of these units, the safest first."""
     names = " ".join(map(unit_name, units))
     return [
-        "give the change up: kvtierctl rollback; put a link to the weights, an image's tag or a config file back yourself",
+        "give the change up: kvtierctl rollback; put an image's tag or a config file back yourself",
         "correct it, or remove the cause: then run kvtierctl apply on every host; the unit that has failed tries first",
         f"only if it will work here, as when the failed unit is broken: kvtierctl restart --ignore-halt {names}",
     ]

@@ -2,17 +2,14 @@
 
 import dataclasses
 from collections.abc import Iterable
-from typing import Annotated
 
-from pydantic import BaseModel, Field, ValidatorFunctionWrapHandler, WrapValidator
+from pydantic import BaseModel, Field
 
 from kvtierd.cluster.peers.facts import MAX_DISPROVED, MAX_FAILED_VALUES, Attempt
+from kvtierd.node.history.entries import UNREADABLE
 from kvtierd.rollout import halts
 from kvtierd.rollout.edits import UnappliedEdit
 from kvtierd.rollout.revision import (
-    CONTENT_KEYS,
-    HIDDEN,
-    UNREADABLE,
     Change,
     Revision,
     change_between,
@@ -24,28 +21,6 @@ MAX_FAILED = 4  # attempts of a unit
 MAX_REMOVED = 8  # units
 MAX_CAUSE_CHARS = 300
 MAX_FORMER_VALUES = 64  # of a unit
-
-
-def _read_attempt(stored: object, validate: ValidatorFunctionWrapHandler) -> Attempt:
-    """Returns a stored attempt. If the file does not say which values are hidden, all but weights and image are."""
-    attempt: Attempt = validate(stored)
-    if not isinstance(stored, dict) or "hidden_keys" in stored or not attempt.change:
-        return attempt
-    keys = sorted(key for key, value in attempt.values.items() if value and key not in CONTENT_KEYS)
-    # Where no values were recorded, any may have gone into ``change``.
-    return dataclasses.replace(attempt, hidden_keys=tuple(keys) if attempt.values else (HIDDEN,))
-
-
-def _read_revision(stored: object, validate: ValidatorFunctionWrapHandler) -> Revision:
-    """Returns a stored revision. If the file does not say which values are hidden, all settings and options are."""
-    revision: Revision = validate(stored)
-    if not isinstance(stored, dict) or "hidden_names" in stored:
-        return revision
-    names = sorted(revision.values | (revision.contents.options or {}))
-    return revision.model_copy(update={"hidden_names": tuple(names)})
-
-
-_OwnAttempt = Annotated[Attempt, WrapValidator(_read_attempt)]
 
 
 class UnitRolloutRecord(BaseModel):
@@ -67,13 +42,13 @@ class UnitRolloutRecord(BaseModel):
 
     good: Revision | None = None
     good_instance: str | None = None
-    starting: Annotated[Revision, WrapValidator(_read_revision)] | None = None
+    starting: Revision | None = None
     last_instance: str | None = None
     runs_old: bool = False
-    attempt: _OwnAttempt | None = None
+    attempt: Attempt | None = None
     begun: bool = False
-    failed: list[_OwnAttempt] = Field(default_factory=list)
-    last_change: _OwnAttempt | None = None
+    failed: list[Attempt] = Field(default_factory=list)
+    last_change: Attempt | None = None
     clients_instance: str | None = None
     applied: str = ""
     edit: UnappliedEdit | None = None
@@ -357,7 +332,7 @@ def is_same_try(failure: Attempt, tried: Attempt) -> bool:
 
 
 class RolloutRecord(BaseModel):
-    """The content of ``changes.json``.
+    """The units' part of the node's history.
 
     Attributes:
         engines: By unit, also for the pool holders and the MetaService.
@@ -378,6 +353,11 @@ class RolloutRecord(BaseModel):
     def get_or_empty(self, unit: str) -> UnitRolloutRecord:
         """Returns the unit's record, or an empty record that is not added."""
         return self.engines.get(unit) or UnitRolloutRecord()
+
+    @property
+    def loaded(self) -> dict[str, Revision]:
+        """What each unit was last started with, even if that start has failed."""
+        return {unit: last for unit, each in self.engines.items() if (last := each.starting or each.good)}
 
     @property
     def own_attempts(self) -> tuple[Attempt, ...]:

@@ -8,6 +8,7 @@ from typing import Any, Final
 from pydantic import Field
 
 from kvtierd.base.frozen import computed_once
+from kvtierd.node.history.entries import UNREADABLE
 from kvtierd.plan.engines.identity import path_on_host, short_hash
 from kvtierd.plan.model import FileSpec, KeyPlan, NodePlan, UnitSpec, Worker
 from kvtierd.plan.network.closed_ports import ClosedPort
@@ -15,7 +16,6 @@ from kvtierd.plan.record import Record
 from kvtierd.settings import EngineSettings, Settings
 from kvtierd.settings.hidden import mask_options, mask_section
 
-UNREADABLE: Final = "unreadable"
 HIDDEN: Final = "hidden"  # what peers get in place of the hash of a value that may be a secret
 POOL_KINDS: Final = frozenset({"pool", "meta"})
 POOL_SERVICE: Final = "pool"

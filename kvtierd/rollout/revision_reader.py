@@ -8,13 +8,14 @@ from kvtierd.base.tasks import suppress_and_log
 from kvtierd.errors import HostError, KvtierError
 from kvtierd.host.containers import image_id
 from kvtierd.host.mounted_paths import inspect_path
+from kvtierd.node.history.entries import UNREADABLE
 from kvtierd.node.host_setup import sync_files
 from kvtierd.node.stores.identities import IdentityStore
 from kvtierd.plan.docker import wrapper_options
 from kvtierd.plan.engines.config_file import parse_option_file
 from kvtierd.plan.model import SECRET_MARK, FileSpec, NodePlan
 from kvtierd.rollout.old_start import OldStart, old_files, redirect_key_plan
-from kvtierd.rollout.revision import UNREADABLE, Contents, Revision, find_hidden_options, hashed_options
+from kvtierd.rollout.revision import Contents, Revision, find_hidden_options, hashed_options
 
 REVISION_GONE_CODE = "engine.old-revision-gone"
 READ_AGAIN_SECONDS = 5.0  # while a restart waits, or may have to

@@ -1,27 +1,25 @@
-"""Notices when the settings in force have been applied and when they have proved good, and stores their history."""
+"""Notices how the settings in force fare, and has the node's history saved."""
 
-import asyncio
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from kvtierd.base.clock import monotonic_seconds, unix_seconds
-from kvtierd.base.state_file import StateFile
-from kvtierd.base.state_formats import GOOD_SETTINGS
 from kvtierd.base.tasks import Job, suppress_and_log, write_in_thread
 from kvtierd.errors import StateError
+from kvtierd.node.history.entries import (
+    UNREADABLE,
+    Entry,
+    EntryOutcome,
+    LoadedContents,
+    SettingsHistory,
+    Source,
+    voters_of,
+)
 from kvtierd.node.state import Node
 from kvtierd.plan.model import UnitSpec
 from kvtierd.rollout.boot_record import BootRecord
-from kvtierd.rollout.good_settings import (
-    GoodSettings,
-    LoadedContents,
-    RecentSettings,
-    SettingsHistory,
-    settings_digest,
-    voters_of,
-)
 from kvtierd.rollout.records import RolloutRecord
-from kvtierd.rollout.revision import POOL_KINDS, UNREADABLE
+from kvtierd.rollout.revision import POOL_KINDS
 from kvtierd.settings.copies import contents_by_path
 from kvtierd.traffic.outage import FORGET_SECONDS
 from kvtierd.units.unit_state import UnitState
@@ -40,7 +38,7 @@ def _is_lasting_outage(changed_unix_seconds: float | None) -> bool:
 
 
 class SettingsRecorder:
-    """Maintains the settings history in ``good-settings.json``.
+    """Gives the entry in force its outcome.
 
     Args:
         changes: Knows the weights and image that each engine was started with.
@@ -59,16 +57,14 @@ class SettingsRecorder:
         self._bad_change_unix_seconds = bad_change_unix_seconds
         self._node = node
         self._changes = changes
-        self._file = StateFile(
-            node.state_dir / GOOD_SETTINGS.name, GOOD_SETTINGS, node.events.report_damaged_file
-        )
-        self._saved = self._file.load(SettingsHistory.from_stored, SettingsHistory())
-        self.history = self._saved
-        self.job = Job("save the settings that proved good")
-        self._write_lock = asyncio.Lock()
+        self.job = Job("save the history")
         self._last_inputs: object = None
         self._retry_at_seconds = 0.0
         self._has_accepted_file = False
+
+    @property
+    def history(self) -> SettingsHistory:
+        return self._node.history.settings
 
     def run_round(self) -> None:
         """Updates the settings history if the node has changed, and saves it in the background.
@@ -87,11 +83,19 @@ class SettingsRecorder:
         changed_unix_seconds = self._bad_change_unix_seconds()
         service = (self._is_pool_up(), changed_unix_seconds is None, _is_lasting_outage(changed_unix_seconds))
         # All that ``_refresh_history`` reads and that can change.
-        seen = (node.settings_copies, node.only_reloaded, node.plan, units, recorded_runs, service)
+        seen = (
+            self.history.in_force.id,
+            node.settings_copies,
+            node.only_reloaded,
+            node.plan,
+            units,
+            recorded_runs,
+            service,
+        )
         if seen != self._last_inputs:
             self._refresh_history()
             self._last_inputs = seen
-        if self.history is not self._saved and monotonic_seconds() >= self._retry_at_seconds:
+        if not node.history.is_saved and monotonic_seconds() >= self._retry_at_seconds:
             self.job.start(self._try_to_save)
 
     async def close(self) -> None:
@@ -100,7 +104,7 @@ class SettingsRecorder:
     def edited_files(self) -> list[Path]:
         """Returns the files in which the settings in force differ from the last good ones."""
         main_file = self._node.settings_file
-        good = contents_by_path(main_file, self.history.entries[-1].files) if self.history.entries else {}
+        good = contents_by_path(main_file, self.history.good[-1].files if self.history.good else ())
         in_force = contents_by_path(main_file, self._node.settings_copies)
         return [path for path in in_force | good if in_force.get(path) != good.get(path)]
 
@@ -113,109 +117,107 @@ class SettingsRecorder:
         self, change: Callable[[SettingsHistory], SettingsHistory] = lambda history: history
     ) -> None:
         """Brings the history up to date, changes it and saves it. Raises ``StateError``."""
-        self._refresh_history()
-        self.history = change(self.history)
+        self._node.history.settings = change(self.refreshed_history())
         self._refresh_history()  # settings that are no longer bad may have proved good
-        await self._save()
+        await write_in_thread(self._node.history.save)
 
     async def _try_to_save(self) -> None:
         """Saves the history. A failed write is ignored, and defers the next try by ``RETRY_SECONDS``."""
         self._retry_at_seconds = monotonic_seconds() + RETRY_SECONDS
-        with suppress_and_log("save the good settings", StateError):  # the status reports a full directory
-            await self._save()
+        with suppress_and_log("save the history", StateError):  # the status reports a full directory
+            await write_in_thread(self._node.history.save)
             self._retry_at_seconds = 0.0
 
-    async def _save(self) -> None:
-        """Writes the history if it differs from the saved one. Raises ``StateError``."""
-        async with self._write_lock:  # or an older history could be written last
-            history = self.history
-            if history != self._saved:
-                await write_in_thread(self._file.write, history.model_dump(mode="json"))
-            self._saved = history
-
     def _refresh_history(self) -> None:
-        """Records in memory the settings in force, and whether they are applied, have proved good or are bad."""
+        """Records in memory what the units run with, and whether the settings are applied, have proved good or are bad."""
         node = self._node
         if not node.settings_copies:
             return  # this daemon has not accepted any settings yet
         units = node.plan.units if node.plan is not None else ()
         engines = {unit.id: self._loaded_contents(unit) for unit in units if unit.kind == "engine"}
-        facts = {
-            "settings_file": str(node.settings_file),
-            "voters": self.history.voters if node.membership.pending_change else voters_of(node.settings),
-            "weights_ids": {unit: loaded.weights_id for unit, loaded in engines.items()},
-        }
-        self.history = self.history.with_in_force(settings_digest(node.settings)).model_copy(update=facts)
-        self._update_down_units()
-        settings = GoodSettings(
-            at_unix_seconds=unix_seconds(),
-            digest=self.history.in_force,
-            files=node.settings_copies,
-            units={unit.id: unit.digest for unit in units},
-            engines=engines,
-        )
+        history = self._with_new_weights(self.history, engines)
+        voters = history.voters if node.membership.pending_change else voters_of(node.settings)
+        history = history.with_values(voters=voters, already_down=self._list_down_units(history))
         resize_waits = node.plan is not None and node.plan.pool.pending_bytes > 0
         is_complete = not resize_waits and not node.membership.pending_change
-        unproved = [unit for unit in units if not self._has_proved_settings(unit)]
-        awaits_apply = node.only_reloaded and (resize_waits or self._has_stale_unit(units))
-        if not awaits_apply:
-            took_effect = is_complete and not any(map(self._is_part_of_change, unproved))
-            self.history = self.history.with_applied(
-                RecentSettings(**dict(settings), took_effect=took_effect)
-            )
-        # An unproved unit of the pool was down before the change too, or else ``_was_down_before`` refuses below.
-        was_pool_down = any(unit.kind in POOL_KINDS for unit in unproved)
+        unproved = [unit for unit in units if not self._has_proved_settings(unit, history)]
+        # An unproved unit of the pool was down before the change too, or else ``_was_down_before`` refuses.
+        has_pool = any(unit.kind in POOL_KINDS for unit in unproved) or self._is_pool_up()
+        is_good = is_complete and has_pool and all(self._was_down_before(unit, history) for unit in unproved)
+        outcome = history.in_force.outcome
+        if not (node.only_reloaded and (resize_waits or self._has_stale_unit(units, history))):
+            has_worked = is_complete and not any(self._is_part_of_change(unit, history) for unit in unproved)
+            if outcome in {EntryOutcome.UNAPPLIED, EntryOutcome.APPLIED}:
+                outcome = EntryOutcome.READY if has_worked else EntryOutcome.APPLIED
+            if is_good or history.in_force.outcome is not EntryOutcome.GOOD:
+                digests = {unit.id: unit.digest for unit in units}
+                history = history.with_in_force(outcome=outcome, units=digests, engines=engines)
         if (changed_unix_seconds := self._bad_change_unix_seconds()) is not None:
-            self.history = self.history.without_proof_since(changed_unix_seconds - NOTICE_SECONDS)
+            history = history.without_proof_since(changed_unix_seconds - NOTICE_SECONDS)
             # Or the settings would prove good once their clients have given up.
-            if _is_lasting_outage(changed_unix_seconds) and self.history.entry_in_force is None:
-                self.history = self.history.with_verdict(self.history.change, is_bad=True)
-        elif (
-            is_complete
-            and (was_pool_down or self._is_pool_up())
-            and all(map(self._was_down_before, unproved))
-        ):
-            self.history = self.history.with_good(settings)
+            if _is_lasting_outage(changed_unix_seconds) and history.good_in_force is None:
+                history = history.with_verdict(history.in_force.id, is_bad=True)
+        elif is_good:
+            history = history.with_in_force(files=node.settings_copies).with_good(unix_seconds())
+        node.history.settings = history
 
-    def _update_down_units(self) -> None:
-        """Adds the units that are down under good settings to ``already_down``, and removes ready or unplanned ones.
+    def _with_new_weights(
+        self, history: SettingsHistory, engines: dict[str, LoadedContents]
+    ) -> SettingsHistory:
+        """Adds an entry once an engine has started with other weights or another image than those that have worked."""
+        old = history.in_force
+        paths = {item for loaded in old.engines.values() for item in loaded.paths.items()}
+        # The engines of one link restart one by one, which is one change.
+        is_half_switched = len(dict(paths)) < len(paths)
+        if not old.has_worked or is_half_switched or not old.find_other_contents(engines):
+            return history
+        new = Entry(
+            at_unix_seconds=unix_seconds(),
+            source=Source.WEIGHTS,
+            digest=old.digest,
+            files=old.files,
+            engines=engines,
+            snapshot=old.snapshot,
+        )
+        return history.with_accepted(new, self._node.supervisor.running_digests())
+
+    def _list_down_units(self, history: SettingsHistory) -> tuple[str, ...]:
+        """Returns the planned units that went down under good settings, and have not been ready since.
 
         A unit that goes down under unproved settings may be their victim, and is not added.
         """
         views = self._node.supervisor.views()
-        down = set(self.history.already_down)
-        if self.history.entry_in_force is not None:
+        down = set(history.already_down)
+        if history.good_in_force is not None:
             down |= {view.id for view in views if view.state in DOWN_STATES}
         down -= {view.id for view in views if view.state is UnitState.READY}
         if (plan := self._node.plan) is not None:
             down &= {unit.id for unit in plan.units}
-        self.history = self.history.model_copy(update={"already_down": tuple(sorted(down))})
+        return tuple(sorted(down))
 
-    def _was_down_before(self, unit: UnitSpec) -> bool:
+    def _was_down_before(self, unit: UnitSpec, history: SettingsHistory) -> bool:
         """Whether the unit is down for a reason of its own: it failed under good settings, and has not changed since."""
-        entries = self.history.entries
         view = self._node.view(unit.id)
-        if unit.id not in self.history.already_down or not entries or view is None:
+        if unit.id not in history.already_down or not history.good or view is None:
             return False
         # While it starts, its weights may not have been read yet.
-        return view.state is not UnitState.STARTING and self._matches_entry(unit, entries[-1])
+        return view.state is not UnitState.STARTING and self._matches_entry(unit, history.good[-1])
 
-    def _has_stale_unit(self, units: Sequence[UnitSpec]) -> bool:
+    def _has_stale_unit(self, units: Sequence[UnitSpec], history: SettingsHistory) -> bool:
         """Whether a unit that has changed since the last applied settings still runs as it did."""
-        last_applied = self.history.last_applied
-        if last_applied is None:
-            return False
         running = self._node.supervisor.running_digests()
-        changed = [unit for unit in units if not unit.accepts(last_applied.units.get(unit.id, ""))]
-        return any(unit.id in running and not unit.accepts(running[unit.id]) for unit in changed)
+        stale = [unit for unit in units if unit.id in running and not unit.accepts(running[unit.id])]
+        return any(
+            not unit.accepts(last.units.get(unit.id, "")) for last in history.applied[-1:] for unit in stale
+        )
 
-    def _is_part_of_change(self, unit: UnitSpec) -> bool:
-        """Whether the unit is new or planned differently than under the settings before those in force."""
-        history = self.history
-        earlier = [each for each in (*history.entries, *history.recent) if each.digest != history.in_force]
-        return not earlier or not unit.accepts(earlier[-1].units.get(unit.id, ""))
+    def _is_part_of_change(self, unit: UnitSpec, history: SettingsHistory) -> bool:
+        """Whether the unit is new, or has another plan or other weights than in the entry before the one in force."""
+        earlier = [each for each in history.applied if not each.is_same_as(history.in_force)]
+        has_old_run = self._node.supervisor.instance(unit.id) in history.in_force.old_runs
+        return has_old_run or not earlier or not self._matches_entry(unit, earlier[-1])
 
-    def _has_proved_settings(self, unit: UnitSpec) -> bool:
+    def _has_proved_settings(self, unit: UnitSpec, history: SettingsHistory) -> bool:
         """Returns whether the unit is ready with its planned specification, and does not turn clients away.
 
         A stopped unit counts if it is on standby, or ran like this under good settings.
@@ -226,7 +228,9 @@ class SettingsRecorder:
             return False
         if view.state is UnitState.STOPPED:
             is_standby = unit.kind != "engine" and supervisor.is_suspended(unit.id)
-            return is_standby or any(self._matches_entry(unit, entry) for entry in self.history.entries)
+            return is_standby or any(self._matches_entry(unit, entry) for entry in history.good)
+        if view.instance in history.in_force.old_runs:
+            return False
         if self._changes.get_or_empty(unit.id).turns_clients_away:
             return False  # also when the clients have given up
         if self._node.is_being_proved(unit.id) or self._node.proofs.why_convicted(unit.id):
@@ -238,15 +242,14 @@ class SettingsRecorder:
 
     def _loaded_contents(self, unit: UnitSpec) -> LoadedContents:
         """Returns the weights and image of the engine's last start, even a failed one."""
-        engine = self._changes.get_or_add(unit.id)
-        revision = engine.starting or engine.good
+        revision = self._changes.loaded.get(unit.id)
         if revision is None:
             return LoadedContents()
         contents = revision.contents
         images = {} if contents.image in {"", UNREADABLE} else {revision.image: contents.image}
         return LoadedContents(paths=contents.real_paths, images=images, weights_id=contents.weights)
 
-    def _matches_entry(self, unit: UnitSpec, entry: GoodSettings) -> bool:
+    def _matches_entry(self, unit: UnitSpec, entry: Entry) -> bool:
         """Returns whether the entry has the unit's present specification and, for an engine, weights and image."""
         has_same_weights = unit.kind != "engine" or entry.engines.get(unit.id) == self._loaded_contents(unit)
         return has_same_weights and unit.accepts(entry.units.get(unit.id, ""))

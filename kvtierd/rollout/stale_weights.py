@@ -7,11 +7,12 @@ from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.problems import Problem, ProblemKind
 from kvtierd.base.tasks import Job
 from kvtierd.base.wording import unit_name
+from kvtierd.node.history.entries import UNREADABLE
 from kvtierd.node.restart_queue import RestartTarget
 from kvtierd.node.state import Node
 from kvtierd.node.stores.identities import IdentityStore, format_identity_paths
 from kvtierd.rollout.attempts import AttemptTracker
-from kvtierd.rollout.revision import UNREADABLE, Contents, Revision, lacks_weights
+from kvtierd.rollout.revision import Contents, Revision, lacks_weights
 from kvtierd.rollout.revision_reader import READ_AGAIN_SECONDS, with_contents
 from kvtierd.rollout.turn import FAILED_STAGES
 
@@ -55,7 +56,7 @@ def _are_known_to_differ(first_id: str, second_id: str) -> bool:
 class StaleWeights:
     """Compares what each engine has loaded with what it would load now. Restarts nothing: a copy may be half done.
 
-    Stores nothing, since ``changes.json`` has what each engine has loaded.
+    Stores nothing, since the node's history has what each engine has loaded.
 
     Args:
         reverted_engines: Returns the engines that have gone back from a failed edit, which is a problem already.

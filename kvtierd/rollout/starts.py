@@ -16,6 +16,7 @@ from kvtierd.rollout.decision import (
     RolloutInputs,
     awaits_head,
     why_edit_is_left_out,
+    why_link_is_left_out,
     why_start_keeps_revision,
 )
 from kvtierd.rollout.edits import settings_id
@@ -116,6 +117,8 @@ class RevisionSelector:
         if spec.kind == "engine":
             self._edits.record_start(revision, change)
             why_left_out = why_edit_is_left_out(record, settings_id(revision))
+            if record.applied != settings_id(revision):
+                why_left_out = why_left_out or why_link_is_left_out(record.good, revision)
         why_old = why_left_out or why_deferred
         last_instance = node.supervisor.instance(spec.id)
         fallback = record.fallback_for(spec.id)
@@ -157,13 +160,14 @@ class RevisionSelector:
         ]
 
     def _refresh_edit_state(self, planned: Revision) -> bool:
-        """Returns whether the start may bring an edit that nobody has applied; if not, clears the recorded edit.
+        """Returns whether the start may bring an edit or a link that nobody has applied; if not, clears the recorded edit.
 
         An operator's request for the revision is recorded on the way.
         """
         record = self._attempts.record.get_or_add(planned.spec.id)
         good = record.good
-        may_be_edited = good is not None and (good.values != planned.values or bool(planned.option_file))
+        must_read = bool(planned.option_file or planned.weights.stated)
+        may_be_edited = good is not None and (good.values != planned.values or must_read)
         if may_be_edited and not self._edits.update_applied(planned):
             return True
         record.record_edit(None)

@@ -1,5 +1,6 @@
 """The worst transcripts of ``tests/rollouts`` on real daemons, and rollouts beside a node of the previous release."""
 
+import json
 import re
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -223,25 +224,36 @@ def test_a_half_upgraded_cluster_rolls_a_good_change_and_halts_a_bad_one(tmp_pat
             assert lab[second].pid(ENGINE) == pid
 
 
-def test_a_halt_outlasts_a_downgrade_and_the_next_upgrade(tmp_path):
+def list_good_ids(node):
+    return [entry["id"] for entry in json.loads(kvtierctl(node, "rollback", "--list", "--json"))["entries"]]
+
+
+def test_a_downgrade_restarts_nothing_and_its_halt_and_history_outlast_the_next_upgrade(tmp_path):
     with MixedCluster(tmp_path) as lab:
         spared, failed = lab["a"], lab["b"]
         for name in "ab":
             lab.run_release(name, "checkout")
         lab.wait_well()
+        wait_until(lambda: list_good_ids(spared), 30, lab.told, 1)
         pids = [unit.pid for unit in spared.status().units]
         pid = spared.pid(ENGINE)
+        for name in "ab":
+            lab.run_release(name, PREVIOUS_RELEASE)
+        lab.wait_well()
+        for node in (spared, failed):
+            wait_until((node.directory / "state/good-settings.json").exists, 30, lab.told)
         apply(failed, BAD_CHANGE)
         wait_until_failed(lab, failed)
         apply(spared, BAD_CHANGE)
         wait_until_halted(lab, spared)
 
-        # The spared node goes first: a new failure under the release would halt it anyway, and hide a lost halt.
-        for release, names in ((PREVIOUS_RELEASE, "a"), (PREVIOUS_RELEASE, "b"), ("checkout", "ab")):
-            for name in names:
-                lab.run_release(name, release)
-            wait_until(lambda: spared.client.reload(restart_changed=True), 30, lab.told, 1)
-            wait_until_halted(lab, spared)
-            assert_keeps_running(lab, spared, pid)
-            assert [unit.pid for unit in spared.status().units] == pids
-            assert not [event for event in spared.client.events() if "damaged" in event.kind]
+        for name in "ab":
+            lab.run_release(name, "checkout")
+        wait_until(lambda: spared.client.reload(restart_changed=True), 30, lab.told, 1)
+        wait_until_halted(lab, spared)
+        assert_keeps_running(lab, spared, pid)
+        assert [unit.pid for unit in spared.status().units] == pids
+        assert not [event for event in spared.client.events() if "damaged" in event.kind]
+        for node in (failed, spared):
+            kvtierctl(node, "rollback", "--to", "1", "--wait")
+        assert spared.pid(ENGINE) == pid

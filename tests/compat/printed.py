@@ -15,8 +15,6 @@ from unittest import mock
 
 import typer
 
-from kvtierd.base.state_file import StateFile
-from kvtierd.base.state_formats import GOOD_SETTINGS
 from kvtierd.cli import main
 from kvtierd.cli.workload.demo import DemoPass, HitTokens, _print_json
 from kvtierd.control.v1 import control_pb2 as pb
@@ -24,6 +22,9 @@ from kvtierd.doctor.bundle import Bundle, BundlePart
 from kvtierd.engines.verify.steps import Proof
 from kvtierd.engines.verify.verdict import VerifyFault, VerifyStep
 from kvtierd.host.view import HostView
+from kvtierd.node.history.differences import describe_history
+from kvtierd.node.history.entries import Entry, SettingsHistory
+from kvtierd.node.history.store import HistoryStore
 from kvtierd.node.planning.inputs import read_inventory
 from kvtierd.plan.adjustments import AddedHolder, Adjustments
 from kvtierd.plan.engine import TierTokens
@@ -31,7 +32,6 @@ from kvtierd.plan.inventory import Disk
 from kvtierd.plan.model import HugepagePlan, NodePlan, PoolPlan
 from kvtierd.policy.recording import format_snapshot_line
 from kvtierd.revisions.model import History, HistoryRow
-from kvtierd.rollout.good_settings import GoodSettings, SettingsHistory
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import load_and_copy
 from kvtierd.tools.compare.sequence import ComparisonResult
@@ -179,6 +179,7 @@ def _ask_the_daemon(directory: Path, note: Note) -> None:
     texts = {
         "policy_json": Settings.model_validate(LEAST).policy.model_dump_json(),
         "adjustments_json": changed.model_dump_json(),
+        "entries_json": json.dumps(describe_history(SettingsHistory(), directory)),
         "history_json": History(rows=(revision,)).encode().decode(),
     }
     installed = mock.patch("importlib.metadata.version", return_value="1.0")  # MemCache, also where it is not
@@ -194,9 +195,10 @@ def _ask_the_daemon(directory: Path, note: Note) -> None:
 def _roll_back(directory: Path, note: Note) -> None:
     settings = directory / "changed.toml"
     settings.write_text('[pool]\ndram = "1GiB"\n')
-    good = GoodSettings(at_unix_seconds=1.5, digest="good", files=load_and_copy(settings)[1])
-    history = SettingsHistory(in_force="good").with_good(good)
-    StateFile(directory / GOOD_SETTINGS.name, GOOD_SETTINGS).write(history.model_dump(mode="json"))
+    stored = HistoryStore(directory, settings, print)
+    good = Entry(at_unix_seconds=1.5, digest="good", files=load_and_copy(settings)[1])
+    stored.settings = stored.settings.with_accepted(good, {}).with_good(1.5)
+    stored.save()
     settings.write_text('[pool]\ndram = "2GiB"\n')
     socket = directory / "r"
     with fake_daemon(socket, {"state_directory": str(directory)}):

@@ -64,7 +64,7 @@ SETTINGS = {
     },
 }
 REVISED_FILES = (
-    "state/revisions.json",
+    "state/history.json",
     "state/maintenance.json",
     "state/hit-proofs.json",
     "run/engine-parts.json",

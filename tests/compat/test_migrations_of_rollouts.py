@@ -4,8 +4,9 @@ import json
 
 import pytest
 
-from kvtierd.base.state_formats import BOOT, CHANGES, GATEWAY_WORKERS, RESTARTS
+from kvtierd.base.state_formats import BOOT, GATEWAY_WORKERS, RESTARTS
 from kvtierd.gateway.local import LocalGateway
+from kvtierd.node.history.migration import CHANGES
 from kvtierd.node.stores.identities import IdentityStore
 from kvtierd.rollout.attempts import AttemptTracker
 from kvtierd.rollout.boot_record import BootRecord

@@ -3,19 +3,19 @@
 import json
 import os
 import re
-import runpy
+from unittest import mock
 
 import pytest
 
+from kvtierd.errors import StateError
+from kvtierd.node.history.store import HistoryStore
+from kvtierd.rollout.way_back import plan_way_back
 from tests.compat.stored_sample import has_policy, open_sample
 from tests.support.demo_node import kvtierctl
 from tests.support.nodes import RealNode
-from tests.support.releases import CHECKOUT
 
 pytestmark = pytest.mark.slow
 
-# An import would leave bytecode among the examples, which are packaged.
-PLAYBOOKS = runpy.run_path(str(CHECKOUT / "examples/ansible/module_utils/kvtierd_record.py"))
 FACTS_OF_0_4_0 = {
     "applied-settings.json": ['"fails-1"', '"1"', '"fails-2"'],
     "changes.json": ["bc040fc04fe8a99b", "986e05ac29544dc7"],
@@ -71,7 +71,7 @@ def collect_facts(node):
     changed = [setting for change in node.client.why(last=20).settings_changes for setting in change.settings]
     wrong_blocks = [problem for problem in node.status().problems if "may be wrong" in problem]
     # No verb shows the failed changes of a stopped engine.
-    failed = read_state(node, "changes.json")["engines"]["kvtier-engine-ref"]["failed"]
+    failed = read_state(node, "history.json")["units"]["engines"]["kvtier-engine-ref"]["failed"]
     return {
         "applied-settings.json": [each.new for each in changed if each.key == "engine.ref.env.SAMPLE"],
         "changes.json": [attempt["id"] for attempt in failed],
@@ -113,20 +113,54 @@ def test_cut_files_are_reported_and_their_facts_are_missed(node):
         assert list_damaged_files(node) == FACTS_OF_0_5_0.keys()
 
 
-def test_the_playbooks_take_back_an_interrupted_rollout_and_know_the_one_before(tmp_path):
-    settings = open_sample("db51fff/rollouts", tmp_path) / "kvtierd.toml"
+def open_history(directory, warn=pytest.fail):
+    return HistoryStore(directory / "state", directory / "kvtierd.toml", warn)
+
+
+async def test_what_the_playbooks_have_replaced_can_be_returned_to_and_their_file_stays(tmp_path):
+    open_sample("f36681c/node/state", tmp_path / "state")
+    rollouts = open_sample("db51fff/rollouts", tmp_path) / "kvtierd.toml.rollouts"
+    stored = rollouts.read_text()
+    for name in ("chat-1", "chat-2"):
+        (tmp_path / name).mkdir()
     (tmp_path / "chat").symlink_to("chat-2")
-    record = PLAYBOOKS["Record"](settings)
-    assert (record.latest.old_settings_id, record.latest.old_pids) == (2, {"kvtier-engine-chat": 4711})
-    record.restore()
-    record.forget()
-    assert (tmp_path / "chat").readlink().name == "chat-1"
-    assert (record.latest.old_settings_id, record.latest.reached_all_hosts) == (1, True)
-    assert record.obstacles() == []
-    assert record.latest.old_files[str(settings)]["text"] == '[pool]\ndram = "64GiB"\n'
+    open_history(tmp_path)
+    history = open_history(tmp_path).settings
+    replaced = [entry for entry in history.entries if entry.source == "file"]
+    assert [entry.files[0].content for entry in replaced] == [
+        b'[pool]\ndram = "64GiB"\n',
+        b'[pool]\ndram = "128GiB"\n',
+    ]
+    for entry in replaced:
+        assert (await plan_way_back(history, entry.id)).links == {f"{tmp_path}/chat": f"{tmp_path}/chat-1"}
+    assert (history.in_force.source, rollouts.read_text()) == ("unknown", stored)
 
 
-def test_the_playbooks_refuse_a_cut_record(tmp_path):
+def test_a_cut_record_of_the_playbooks_costs_no_other_entry(tmp_path):
+    open_sample("f36681c/node/state", tmp_path / "state")
     cut_in_half(open_sample("db51fff/rollouts", tmp_path) / "kvtierd.toml.rollouts")
-    with pytest.raises(PLAYBOOKS["RolloutError"], match="cannot be read"):
-        PLAYBOOKS["Record"](tmp_path / "kvtierd.toml")
+    warnings = []
+    assert open_history(tmp_path, warnings.append).settings.good
+    assert ["kvtierd.toml.rollouts" in text for text in warnings] == [True]
+
+
+def test_an_interrupted_conversion_adds_nothing_twice_and_a_return_from_0_7_0_loses_nothing(tmp_path):
+    def convert(sample):
+        for name in ("good-settings.json", "applied-settings.json"):
+            open_sample(f"f36681c/{sample}/state/{name}", tmp_path / "state")
+        return open_history(tmp_path).settings
+
+    first = convert("node")
+    assert convert("node") == first
+    both = convert("gateway")
+    assert both.entries[: len(first.entries)] == first.entries
+    assert [entry.id for entry in both.entries[-2:]] == [first.last_id + 1, first.last_id + 2]
+
+
+def test_the_earlier_files_stay_until_the_history_is_written(tmp_path):
+    earlier = open_sample("f36681c/node/state", tmp_path / "state") / "good-settings.json"
+    with mock.patch("kvtierd.base.state_file.write_atomic", side_effect=StateError("no space")):
+        stored = open_history(tmp_path)
+    assert (bool(stored.settings.good), stored.is_saved, earlier.exists()) == (True, False, True)
+    stored.save()
+    assert (open_history(tmp_path).settings, earlier.exists()) == (stored.settings, False)

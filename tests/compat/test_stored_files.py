@@ -42,9 +42,11 @@ from kvtierd.host.hugepages.files import HugepageFiles
 from kvtierd.host.hugepages.ledger import HugepageLedger, LedgerEntry
 from kvtierd.host.hugepages.manager import HugepageManager
 from kvtierd.memcache.health import ExpectedPool
+from kvtierd.node.history.migration import EARLIER_FILES
+from kvtierd.node.history.reading import read_history
+from kvtierd.node.history.store import HistoryStore
 from kvtierd.node.host_setup import load_stored_plan
 from kvtierd.node.preview.gateway_access import GatewayAccess
-from kvtierd.node.stores.applied_settings import AppliedSettings
 from kvtierd.node.stores.closed_ports import FilterRecord
 from kvtierd.node.stores.hit_proofs import HitProofs
 from kvtierd.node.stores.identities import IdentityStore
@@ -61,10 +63,10 @@ from kvtierd.pool.failover.direct import DirectClients
 from kvtierd.pool.failover.reconcile import ClientsTarget
 from kvtierd.pool.state_machine import PoolStateMachine
 from kvtierd.revisions.ledger import Ledger
+from kvtierd.revisions.model import Content
 from kvtierd.rollout.attempts import AttemptTracker
 from kvtierd.rollout.boot_record import _StoredBoot
 from kvtierd.rollout.restart_record import _StoredRestarts
-from kvtierd.rollout.settings_recorder import SettingsRecorder
 from kvtierd.settings import Settings, load_settings
 from kvtierd.tools.load.results import read_requests, read_result
 from kvtierd.tools.report.table import format_run
@@ -310,7 +312,10 @@ def node_of(state: Path) -> Any:
     events = SimpleNamespace(report_damaged_file=print)
     plan = SimpleNamespace(direct=SimpleNamespace(master="b"))
     settings = Settings.model_validate({"pool": {"dram": "1GiB"}})
-    return SimpleNamespace(name="demo", settings=settings, state_dir=state, events=events, plan=plan)
+    history = HistoryStore(state, state.parent / "kvtierd.toml", pytest.fail)
+    return SimpleNamespace(
+        name="demo", settings=settings, state_dir=state, events=events, plan=plan, history=history
+    )
 
 
 @in_every_whole_sample
@@ -449,16 +454,37 @@ def test_prepared_disks_and_the_options_of_an_engine(tmp_path: Path) -> None:
 )
 def test_the_histories_of_changes_and_settings(source: str, tmp_path: Path) -> None:
     state = open_sample(source, tmp_path) / "state"
-    changes = AttemptTracker(node_of(state), IdentityStore(state, pytest.fail)).record
-    read_by_file = {
-        "changes.json": changes,
-        "good-settings.json": SettingsRecorder(node_of(state), changes).history,
-        "applied-settings.json": AppliedSettings(state, pytest.fail)._stored,
+    changes, good, applied = (
+        without_version(without_fields(json.loads((state / name).read_text()), ONLY_FOR_OLD_RELEASES))
+        for name in ("changes.json", "good-settings.json", "applied-settings.json")
+    )
+    before_a_daemon = read_history(state, tmp_path / "kvtierd.toml")
+    node_of(state)
+    node = node_of(state)  # the second start reads only the one file
+    assert node.history.settings == before_a_daemon
+    assert [kind for kind in EARLIER_FILES if (state / kind.name).exists()] == []
+    units = AttemptTracker(node, IdentityStore(state, pytest.fail)).record
+    assert list(lost(changes, units.model_dump(mode="json"))) == []
+
+    history = node.history.settings
+    assert [(entry.id, entry.good_unix_seconds) for entry in history.good] == [
+        (entry["id"], entry["at_unix_seconds"]) for entry in good["entries"]
+    ]
+    for entry in without_fields(
+        [*good["entries"], *good.get("recent", ())], {"at_unix_seconds", "took_effect"}
+    ):
+        assert list(lost(entry, history.entry(entry["id"]).model_dump(mode="json"))) == []
+    assert (history.in_force.digest, list(history.bad)) == (good["in_force"], good["bad"])
+
+    rows = history.model_dump(mode="json")["entries"]
+    read = {
+        "in_force": rows[-1]["snapshot"],
+        "replaced": [
+            {"revision": row["snapshot"], "digests": row["stale_units"]} for row in rows if row["stale_units"]
+        ],
+        "changes": [row | {"units": row["changed_units"]} for row in rows if row["differences"]],
     }
-    for name, read in read_by_file.items():
-        stored = json.loads((state / name).read_text())
-        kept = without_fields(stored, ONLY_FOR_OLD_RELEASES)
-        assert list(lost(without_version(kept), read.model_dump(mode="json"), name)) == []
+    assert list(lost(applied, read)) == []
 
 
 @pytest.mark.parametrize(
@@ -543,10 +569,12 @@ def test_the_partner_of_an_engine_in_version_2(tmp_path):
 
 
 def test_a_revision_of_the_cluster_s_settings(tmp_path):
-    node = node_of(open_sample("f36681c/revised/state", tmp_path))
+    stored = json.loads((open_sample("f36681c/revised/state", tmp_path) / "revisions.json").read_text())
+    node_of(tmp_path)
+    node = node_of(tmp_path)
     node.settings = SimpleNamespace(cluster=SimpleNamespace(name="lab"))
     ledger = Ledger(node)
-    stored = json.loads((tmp_path / "revisions.json").read_text())
+    assert ledger.text_for(Content(number=0)) == stored["entries"][0].pop("replaced_text")
     assert list(lost(without_version(stored), ledger._stored.model_dump(mode="json"))) == []
     assert (ledger.revision.number, ledger.revision.cluster) == (1, "lab")
 

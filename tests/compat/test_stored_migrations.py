@@ -7,10 +7,10 @@ import pytest
 from kvtierd.base.migrations import migrate_plan, migrate_unit
 from kvtierd.base.state_formats import PLAN
 from kvtierd.errors import KvtierError
+from kvtierd.node.history.store import HistoryStore
 from kvtierd.node.host_setup import load_stored_plan, save_plan
 from kvtierd.node.planning.inputs import read_inventory
-from kvtierd.node.stores.applied_settings import AppliedSettings
-from kvtierd.node.stores.plan import migrate_applied_settings, restore_plan
+from kvtierd.node.stores.plan import restore_plan
 from kvtierd.plan.inventory import Inventory
 from kvtierd.plan.model import NodePlan, UnitSpec
 from kvtierd.rollout.revision import pool_id
@@ -82,25 +82,10 @@ def test_extra_holders_become_a_size_that_waits_for_a_full_restart(node):
 
 
 @in_every_release
-def test_the_start_leaves_the_files_of_a_node_that_one_release_wrote(node):
-    before = {path: path.read_bytes() for path in node.rglob("*.json")}
-    migrate_applied_settings(node / "state")
-    assert {path: path.read_bytes() for path in node.rglob("*.json")} == before
-
-
-@in_every_release
 def test_recorded_settings_count_only_beside_the_plan_of_a_release_that_records_them(node, release):
     open_sample("db51fff/node/state/applied-settings.json", node / "state")
-    migrate_applied_settings(node / "state")
-    assert (AppliedSettings(node / "state", pytest.fail).in_force is not None) == (release in WITH_SETUP)
-
-
-@pytest.mark.parametrize("release", ["0.3.0"])
-def test_the_start_leaves_a_damaged_file_to_its_reader(node):
-    file = node / "state/applied-settings.json"
-    file.write_text("{")
-    migrate_applied_settings(node / "state")
-    assert file.read_text() == "{"
+    in_force = HistoryStore(node / "state", node / "kvtierd.toml", pytest.fail).settings.in_force
+    assert (in_force.snapshot is not None) == (release in WITH_SETUP)
 
 
 def test_a_pool_has_the_hash_that_0_6_0_has_stored_in_its_revisions():

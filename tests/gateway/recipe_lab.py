@@ -112,11 +112,9 @@ class Hosts(Cluster):
         """The cluster that the page begins with."""
         self.copy.write_text(self._translate(SETTINGS))
         self.members, self.voters = ["host-a", "host-b", "host-c"], ["host-a", "host-b", "host-c"]
-        # test_rollout.py has the verdicts on traffic, which take minutes.
         write_inventory(
             self.memory / "ca",
             [self[name] for name in self.members],
-            kvtierd_window=0,
             kvtierd_container_client=self.docker.path,
         )
         self.type("ca$ kvtierctl certs init . && kvtierctl -s kvtierd.toml certs bundle")

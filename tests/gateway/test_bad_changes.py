@@ -2,7 +2,6 @@
 
 import contextlib
 import itertools
-import json
 import os
 import signal
 import time
@@ -10,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from kvtierd.base.state_formats import GOOD_SETTINGS
+from kvtierd.node.history.reading import read_history
 from tests.e2e.model_files import write_model
 from tests.support.cluster_lab import STATIC, Cluster
 from tests.support.demo_node import kvtierctl
@@ -172,8 +171,7 @@ def test_a_bad_change_halts_on_the_second_node_and_a_rollback_undoes_it():
     with Cluster(2, STATIC) as lab:
 
         def is_recorded(node):
-            file = node.directory / "state" / GOOD_SETTINGS.name
-            return file.exists() and json.loads(file.read_text())["entries"]
+            return read_history(node.directory / "state", node.settings).good
 
         def is_settled(node):
             unit = node.unit(ENGINE)

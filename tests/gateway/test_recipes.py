@@ -234,7 +234,7 @@ def truncated_weights_stop_at_the_first_host(lab, no_request_fails):
     with no_request_fails():
         with pytest.raises(AssertionError, match="verdict: bad"):
             lab.follow("weights", apply_options=f"--retire {model(lab)}")
-        with pytest.raises(AssertionError, match=r"It failed on host-a: .* does not start"):
+        with pytest.raises(AssertionError, match=r"(?s)verdict: bad.*is withdrawn: every host"):
             lab.follow("weights-link")
     file.write_bytes(whole)
     assert (lab.weights / "qwen3").readlink() == Path("qwen3-v1")
@@ -254,17 +254,19 @@ def change_weights(lab, _no_request_fails):
 
 def switch_a_link_and_take_it_back(lab, _no_request_fails):
     before, old = lab.pids(), texts(lab)
-    with both_versions_answer(lab):
+    with both_versions_answer(lab) as new:
         lab.follow("weights-link")
-    assert lab.restarted(before) == {(host, "engine-a") for host in lab.members}
+        assert all_answer(lab, new)
+        assert lab.restarted(before) == {(host, "engine-a") for host in lab.members}
+        lab.follow("roll-back")
     assert all_answer(lab, old)
+    assert [row["source"] for row in lab.json("host-b", "history")["history"][:2]] == ["revision"] * 2
 
 
 def switch_a_link_with_its_weights_id(lab, _no_request_fails):
-    rollback = blocks("weights-link")[0][1].splitlines()[1]
     old = texts(lab)
     lab.patch(lab.copy, ' name = "a"\n+weights_id = "one"\n')
-    for host in lab.members:  # the page's way without Ansible
+    for host in lab.members:
         lab[host].settings.write_text(lab.copy.read_text())
         lab.type(f"{host}# kvtierctl apply --wait --window 0")
     lab.type("ca$ kvtierctl apply --cluster --wait")
@@ -272,31 +274,32 @@ def switch_a_link_with_its_weights_id(lab, _no_request_fails):
 
     prompts = store_blocks(lab)
     with both_versions_answer(lab) as new:
-        with pytest.raises(AssertionError, match="would keep weights_id"):
-            lab.follow("weights-id")
+        with pytest.raises(AssertionError, match="would keep its weights_id"):
+            lab.follow("weights-link")
         lab.copy.write_text(with_old_id.replace('"one"', '"two"'))
-        lab.follow("weights-id")
+        with pytest.raises(AssertionError, match="perhaps keep its files"):
+            lab.type("ca$ kvtierctl apply --cluster")
+        lab.follow("weights-link")
         assert all_answer(lab, new)
         assert len(lost(lab, prompts)) == BLOCKS
         assert_no_host_differs(lab)
-        lab.type(rollback)
-    lab.copy.write_text(with_old_id)
-    before = lab.pids()
-    lab.type("ca$ kvtierctl apply --cluster --wait")
-    assert (all_answer(lab, old), lab.restarted(before)) == (True, set())
+        lab.follow("roll-back")
+    assert (all_answer(lab, old), lab.copy.read_text()) == (True, with_old_id)
     assert_no_host_differs(lab)
 
 
-def the_playbook_does_not_go_back_past_a_revision(lab, _no_request_fails):
-    (lab.memory / "ca/note.toml").write_text("# only a comment")
-    rollback = blocks("weights-link")[0][1].splitlines()[1]
-    lab.type("ca$ ansible-playbook -i inventory.ini rollout.yml -e '{kvtierd_drop_ins: [note.toml]}'")
-    lab.patch(lab.copy, "+[policy]\n+idle_use = 0.3\n")
-    lab.type("ca$ kvtierctl apply --cluster --wait")
-    with pytest.raises(AssertionError, match="the latest change is a revision"):
-        lab.type(rollback)
-    lab.type(f"{rollback} -e kvtierd_earlier=true")
-    assert not (lab["host-a"].directory / "conf.d/note.toml").exists()
+def a_crash_brings_no_other_weights_under_the_same_id(lab, _no_request_fails):
+    """The control is the restart, which an operator may ask for."""
+    old, (engine, *_) = texts(lab), engines(lab)
+    lab.type("host-a# ln -sfn qwen3-v2 /data/weights/qwen3")
+    engine.kill()
+    wait_until(lambda: lab["host-a"].pid("engine-a") not in {0, None, engine.pid}, 60, lab.told)
+    lab.settle(pool_mib=192, workers=4)
+    assert str(lab.weights / "qwen3-v1") in " ".join(engines(lab)[0].cmdline())
+    lab.type("host-a# kvtierctl restart engine-a --wait")
+    assert texts(lab) != old
+    lab.type("host-a# kvtierctl rollback --wait && kvtierctl purge --yes")
+    assert all_answer(lab, old)
 
 
 def change_a_shared_setting(lab, no_request_fails):
@@ -463,6 +466,8 @@ def change_weights_by_hand(lab, _no_request_fails):
     lab.follow("weights-by-hand")
     assert texts(lab) != old
     assert lab.restarted(before) == {("host-a", "engine-a")}
+    lab.type("host-a# kvtierctl rollback --wait")
+    assert (texts(lab), lab.restarted(before)) == (old, {("host-a", "engine-a")})
 
 
 RECIPES_BY_PLACEMENT = {
@@ -474,7 +479,7 @@ RECIPES_BY_PLACEMENT = {
         change_weights,
         switch_a_link_and_take_it_back,
         switch_a_link_with_its_weights_id,
-        the_playbook_does_not_go_back_past_a_revision,
+        a_crash_brings_no_other_weights_under_the_same_id,
         change_an_image,
         resize_the_pool,
         change_a_shared_setting,

@@ -243,7 +243,7 @@ def test_an_old_copy_undoes_no_revision_of_a_colleague(lab):
 def test_a_host_that_cannot_write_is_no_verdict_and_catches_up(lab):
     lab.set_option("room")
     lab.kvtierctl("apply", "--cluster", *QUICKLY)
-    blocked = next(lab["b"].directory.rglob("revisions.json"))
+    blocked = next(lab["b"].directory.rglob("history.json"))
     blocked.unlink()
     blocked.mkdir()
     lab.set_option("full disk")
@@ -297,7 +297,7 @@ def test_a_local_edit_is_named_and_kept_unless_forced(lab):
     ("change", "recipe"),
     [
         ({"pool": {"evict_high": 85}}, "change-other-values"),
-        ({"engine": {"ref": {"weights_id": "v2"}}}, "change-weights"),
+        ({"engine": {"ref": {"weights_id": "v2"}}}, "--link"),
     ],
 )
 def test_what_hosts_cannot_take_in_turn_is_refused_with_its_recipe(lab, change, recipe):

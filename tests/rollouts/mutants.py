@@ -13,6 +13,7 @@ from kvtierd.engines.multi_host import MultiHostEngines
 from kvtierd.engines.part_runs import Pairing
 from kvtierd.gateway.relay import choice
 from kvtierd.node.applying.candidate import CandidatePlanner
+from kvtierd.node.history.entries import SettingsHistory
 from kvtierd.policy import limits
 from kvtierd.revisions.follower import RevisionFollower
 from kvtierd.revisions.host_check import HostCheck
@@ -30,7 +31,6 @@ from kvtierd.rollout import (
     turn,
 )
 from kvtierd.rollout.attempts import AttemptTracker
-from kvtierd.rollout.good_settings import SettingsHistory
 from kvtierd.rollout.pending_changes import FollowerHalts, PendingChanges
 from kvtierd.rollout.records import RolloutRecord, UnitRolloutRecord
 from kvtierd.rollout.renames import EngineRenames
@@ -233,7 +233,7 @@ MUTANTS = (
     Mutant("readiness does not lift the clients' verdict", "change_that_turns_clients_away_is_halted",
            AttemptTracker._disprove_failures, "failure.turns_clients_away and not has_served_clients", "False"),
     Mutant("settings that turn clients away lose their proof", "gateway_key_that_clients_lack",
-           SettingsHistory.without_proof_since, "if entry is None or is_known_good", "if True or is_known_good"),
+           SettingsHistory.without_proof_since, "or is_known_good or", "or True or"),
     Mutant("the status sees the clients", "typo_in_the_served_name", TrafficMonitor.problems, "outage.is_current", "False"),
     Mutant("a name can be retired from its clients", "retired_name_is_no_outage",
            GatewayTraffic.update, "model in retired or ", ""),
@@ -291,7 +291,7 @@ MUTANTS = (
     Mutant("revisions: the way back is the last that has passed", "revision_that_was_withdrawn_is_skipped",
            Head.proven.fget, "if has_passed else", "if False else", "11"),
     Mutant("revisions: the file is applied", "revision_is_tried_by_all_parts_together",
-           RevisionFollower._write_and_apply, "await self._apply(retired_names)", "pb.ReloadReply()", "11"),
+           RevisionFollower._write_and_apply, "await self._apply(", "(lambda *_: pb.ReloadReply())(", "11"),
     Mutant("revisions: a late outage fails the one that it has begun with", "revision_fails_by_an_outage_after_its_verdict",
            RevisionFollower.has_brought, "return first_seconds", "return False and first_seconds"),
     Mutant("revisions: an unproven verdict can turn bad", "revision_does_not_settle_while_untried",
@@ -300,7 +300,7 @@ MUTANTS = (
            RevisionFollower._await_end_of_rollout, "not may_turn_bad and ", "", "11"),
     Mutant("revisions: a host that was off skips a withdrawn one", "revision_that_was_withdrawn_is_skipped",
            RevisionFollower._check, "text = self.wanted_text(revision)",
-           "text = self.wanted_text(revision) if ledger.entry.replaced_text else revision.content.text", "12"),
+           "text = self.wanted_text(revision) if ledger.replaced else revision.content.text", "12"),
     Mutant("revisions: the other hosts wait for the first", "revision_reaches_one_host_and_spares_own_edits",
            RevisionFollower._await_turn, "(is_first or not awaited)", "True", "13"),
     Mutant("revisions: an engine on trial gets its share", "revision_that_fails_every_request_reaches_one_host",
@@ -316,7 +316,7 @@ MUTANTS = (
     Mutant("revisions: a full state directory is no verdict", "revision_outlasts_hosts_that_cannot_write",
            RevisionFollower._apply_and_judge, "isinstance(error, StateError) or ", "", "17"),
     Mutant("revisions: a read-only settings directory is no verdict", "revision_outlasts_hosts_that_cannot_write",
-           RevisionFollower._apply_and_judge, ' or error.stable_code == "settings.not-written"', "", "17"),
+           RevisionFollower._apply_and_judge, " or error.stable_code in _NOT_WRITTEN", "", "17"),
     Mutant("revisions: the parts of an engine go together", "revision_is_tried_by_all_parts_together",
            HostCheck._find_ties, 'spec.kind != "engine"', "spec.setup is None", "13"),
     Mutant("revisions: own edits block a host", "revision_reaches_one_host_and_spares_own_edits",

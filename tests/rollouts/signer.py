@@ -140,7 +140,7 @@ class Signer:
         draft = self._make_draft(head, content, flags, is_rollback=is_rollback)
         signed_draft = sign_revision(draft, world.authority.sign).encode()
         previews = await self._ask(hosts, lambda handlers: handlers.preview(signed_draft), Preview)
-        if not previews or is_signed_already(head, content.text, previews):
+        if not previews or is_signed_already(head, content, previews):
             world.trace("  nothing is signed")
             return head.revision if previews else None
         try:

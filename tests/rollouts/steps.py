@@ -2,12 +2,12 @@
 
 import asyncio
 import copy
-import json
 import re
 
 from google.protobuf import text_format
 
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.node.history.reading import read_history
 from tests.rollouts.judge.progress import members_of, unexplained_work
 from tests.rollouts.layout import MISTAKES, model_path
 from tests.rollouts.operator import Operator
@@ -376,8 +376,7 @@ class Steps:
     def expect_proved(self, hosts, answer):
         """Expects that the settings in force have proved good ("yes"), or have not."""
         for host in self._hosts(hosts):
-            history = json.loads((host.directory / "state/good-settings.json").read_text())
-            has_proved = any(entry["digest"] == history["in_force"] for entry in history["entries"])
+            has_proved = read_history(host.directory / "state", host.directory).good_in_force is not None
             self._expect(has_proved == (answer == "yes"), f"proved good on {host.name}: {has_proved}")
 
     async def expect_no_reads(self, name, seconds):

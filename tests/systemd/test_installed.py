@@ -193,7 +193,7 @@ def test_a_rollback_restores_files_that_the_sandbox_cannot_write(
     assert "pool = 5" in host.run("cat", change["kept_as"])
     host.run("cmp", "/mnt/kvtierd.toml", file)
     assert host.run("stat", "--format", "%a %U %G", file) == rights
-    assert host.run("stat", "--format", "%a %U", "/var/lib/kvtierd/good-settings.json").strip() == "600 root"
+    assert host.run("stat", "--format", "%a %U", "/var/lib/kvtierd/history.json").strip() == "600 root"
     assert host.pids() == started
 
 

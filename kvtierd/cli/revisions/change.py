@@ -50,8 +50,9 @@ class ClusterOptions:
     retired_names: Sequence[str] = ()
 
 
-def apply_to_cluster(options: ClusterOptions) -> None:
+def apply_to_cluster(options: ClusterOptions, links: Sequence[str]) -> None:
     """Signs the CA's copy of the settings as the next revision. Raises ``KvtierError`` or ``typer.Exit``."""
+    targets = dict(map(_parse_link, links))
     change = _ClusterChange(options)
     if own_keys := sorted(
         tomllib.loads(change.text.removeprefix("\ufeff")).get("node", {}).keys() & {"name", "address"}
@@ -63,7 +64,16 @@ def apply_to_cluster(options: ClusterOptions) -> None:
     with change.nodes:
         head = change.nodes.find_head()
         change.copy.refuse_if_outdated(head, change.text)
-        change.run(head, Content(number=head.number + 1, text=change.text), is_rollback=False)
+        change.run(head, Content(number=head.number + 1, text=change.text, links=targets), is_rollback=False)
+
+
+def _parse_link(text: str) -> tuple[str, str]:
+    link, _, target = text.partition("=")
+    if not link.startswith("/") or not target or not text.isprintable():
+        raise UsageError(
+            f"--link {sanitize(text)} is not /PATH=TARGET", hint="such as /data/weights/qwen3=qwen3-v2"
+        )
+    return str(Path(link)), target
 
 
 def roll_cluster_back(options: ClusterOptions, to: int | None) -> None:
@@ -127,7 +137,7 @@ class _ClusterChange:
             "hosts": [{"name": name} | message_dict(cost) for name, cost in costs.items()],
             "left_out": [{"name": name, "why": why} for name, why in self._left_out(previews).items()],
         }
-        if head.revision is not None and is_signed_already(head, content.text, previews):
+        if head.revision is not None and is_signed_already(head, content, previews):
             revision = head.revision
             state = "is under way" if head.is_under_way else "is in force: there is nothing to apply"
             self._print(f"revision {revision.number} has these settings, and {state}")

@@ -1,6 +1,6 @@
 """kvtierctl history and kvtierctl revisions."""
 
-import time
+import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,6 +18,7 @@ from kvtierd.cli.common import (
     settings_path,
     warn_of_ignored,
 )
+from kvtierd.cli.rollback.listing import entry_lines, format_time
 from kvtierd.errors import StateError, UsageError
 
 if TYPE_CHECKING:
@@ -43,15 +44,18 @@ def history(
     socket: SocketOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """List the cluster's revisions, newest first: who signed each and when, what it changed, and whether it failed.
+    """List the settings that this node was given, newest first, with what each changed and how it fared.
 
-    A node keeps the last 20 that it has seen.
+    The cluster's last 20 revisions follow, with who signed each. --cluster lists only those.
 
-    JSON: revisions [{number, author, at, changes, returns_to (null unless it is a rollback), outcome ("taken", "failed",
+    JSON: history [{id, at, source, revision, outcome ("unapplied", "applied", "ready", "good", "bad"), has_files, changes}].
+    Of those that proved good: entries [{id, at, changes (against the newest)}] and in_force (an id, or null).
+    revisions [{number, author, at, changes, returns_to (null unless it is a rollback), outcome ("taken", "failed",
     "withdrawn"), why}].
     """
     from kvtierd.revisions.model import History
 
+    listing = {}
     if cluster:
         from kvtierd.cli.revisions.nodes import ClusterNodes, find_cluster_file
 
@@ -62,28 +66,27 @@ def history(
     else:
         warn_of_ignored(context, "without --cluster", "ca")
         with connect(settings, socket) as client:
-            histories = [History.decode(client.revisions().history_json.encode())]
+            reply = client.revisions()
+        histories = [History.decode(reply.history_json.encode())]
+        listing = json.loads(reply.entries_json or "{}")
     # A node that was off may have missed a failure, so the row that has one comes last and wins.
     known = sorted((row for each in histories for row in each.rows), key=lambda row: bool(row.why))
     distinct = {(row.number, row.at_unix_seconds): row for row in known}
     rows = [distinct[key] for key in sorted(distinct, reverse=True)]
     if as_json:
-        print_json(
-            {
-                "revisions": [
-                    {"at": row.at_unix_seconds} | row.model_dump(exclude={"at_unix_seconds"}) for row in rows
-                ]
-            }
-        )
-    elif rows:
-        print_text(*(line for row in rows for line in _history_lines(row)))
-    else:
-        print_text("there is no revision yet; kvtierctl apply --cluster signs the first")
+        revisions = [
+            {"at": row.at_unix_seconds} | row.model_dump(exclude={"at_unix_seconds"}) for row in rows
+        ]
+        print_json(listing | {"revisions": revisions})
+        return
+    lines = [line for row in rows for line in _history_lines(row)]
+    if listing:
+        lines = entry_lines(listing) + (["", "the cluster's revisions:", *lines] if lines else [])
+    print_text(*lines or ["there is no revision yet; kvtierctl apply --cluster signs the first"])
 
 
 def _history_lines(row: HistoryRow) -> list[str]:
-    when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(row.at_unix_seconds))
-    head = f"{row.number:<4}{when} by {row.author}"
+    head = f"{row.number:<4}{format_time(row.at_unix_seconds)} by {row.author}"
     if row.returns_to is not None:
         head += f", back to {f'revision {row.returns_to}' if row.returns_to else 'the files from before revision 1'}"
     failure = [f"      {row.outcome.upper()}: {row.why}"] if row.why else []

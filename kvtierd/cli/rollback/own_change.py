@@ -1,10 +1,11 @@
 """Identifies the change that one ``apply --wait --rollback`` makes, so that the command takes back no other."""
 
 from kvtierd.base.wording import join_names
-from kvtierd.cli.rollback.steps import OTHER_SETTINGS_HINT, Rollback
+from kvtierd.cli.rollback.steps import Rollback
 from kvtierd.cli.rollback.store import SettingsHistoryAccess
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import SettingsError
+from kvtierd.rollout.way_back import OTHER_SETTINGS_HINT
 from kvtierd.settings.difference import replaced_gateway_keys
 
 
@@ -57,7 +58,7 @@ class OwnChangeTracker:
                 hint=OTHER_SETTINGS_HINT,
                 code="rollback.no-earlier",
             )
-        if earlier.digest == history.in_force and not self.is_withheld:
+        if earlier.digest == history.in_force.digest and not self.is_withheld:
             raise SettingsError(
                 "nothing was rolled back: these settings had been applied before this command",
                 hint="kvtierctl rollback takes the last change back",
@@ -75,7 +76,7 @@ class OwnChangeTracker:
             return
         raise SettingsError(
             f"nothing was rolled back: {why}",
-            hint=f"kvtierctl why lists the last changes; kvtierctl rollback --to {self.change.earlier_id or 'ID'} returns to"
-            " the settings from before this command, and takes back all later changes",
+            hint=f"kvtierctl history lists the last changes; kvtierctl rollback --to {self.change.earlier_id or 'ID'}"
+            " returns to the settings from before this command, and takes back all later changes",
             code="rollback.superseded",
         )

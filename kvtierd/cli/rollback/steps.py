@@ -1,33 +1,29 @@
 """One rollback up to the restored files: choosing the settings, checking them, and saying what will change."""
 
+import asyncio
 import dataclasses
-import time
 from typing import Any
 
 from kvtierd.base.wording import join_names
-from kvtierd.cli.rollback.leftovers import (
-    describe_changed_engines,
-    describe_changed_voters,
-    is_moved_back,
-    refuse_wrong_weights_id,
-)
+from kvtierd.cli.rollback.listing import format_time
 from kvtierd.cli.rollback.store import SettingsHistoryAccess
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.errors import DaemonUnreachableError, KvtierError, SettingsError
-from kvtierd.rollout.good_settings import GoodSettings, RecentSettings
-from kvtierd.rollout.settings_history_file import EDIT_BY_HAND_HINT
+from kvtierd.host.view import HostView
+from kvtierd.node.history.entries import Entry, EntryOutcome
+from kvtierd.rollout.way_back import (
+    OTHER_SETTINGS_HINT,
+    choose_way_back,
+    describe_changed_voters,
+    plan_way_back,
+)
+from kvtierd.rollout.weight_links import switch_links
 from kvtierd.settings import check_settings
 from kvtierd.settings.copies import (
     load_copies,
-    read_settings_files,
 )
 from kvtierd.settings.difference import SettingDifference, diff_settings, difference_lines
-from kvtierd.settings.load import InvalidSettingsError
 from kvtierd.settings.restore import plan_file_changes, restore
-
-OTHER_SETTINGS_HINT = (
-    "kvtierctl rollback --list shows the settings that are kept, and --to ID returns to any of them"
-)
 
 
 class Rollback:
@@ -45,8 +41,15 @@ class Rollback:
     ) -> None:
         self._store = store
         self._is_chosen_by_id = to is not None
-        self._entry = entry = _choose_target_settings(store, to, last_good=last_good)
-        self.leftovers = describe_changed_engines(store.history, entry)
+        history = store.history
+        way = asyncio.run(
+            choose_way_back(history, store.main_file, last_good=last_good)
+            if to is None
+            else plan_way_back(history, to)
+        )
+        self._entry = entry = way.entry
+        self._links = way.links
+        self.leftovers = way.leftovers
         try:
             settings = load_copies(store.main_file, entry.files)
             self.preview = (
@@ -56,13 +59,13 @@ class Rollback:
             raise
         except KvtierError as error:
             raise SettingsError(
-                f"the settings {entry.id} of {_format_entry_time(entry)} can no longer be applied; nothing was changed",
+                f"the settings {entry.id} can no longer be applied; nothing was changed",
                 why=error.one_line(),
                 hint="; ".join([*self.leftovers, OTHER_SETTINGS_HINT]),
                 code="rollback.refused",
             ) from None
-        if entry.digest != store.history.in_force:
-            refuse_wrong_weights_id(entry, settings)
+        if entry.digest != history.in_force.digest:
+            way.refuse_wrong_weights_id(settings)
         self.leftovers += describe_changed_voters(store.history, settings)
         self._files = plan_file_changes(store.main_file, entry.files)
         written, _ = check_settings(store.main_file)
@@ -76,7 +79,7 @@ class Rollback:
     @property
     def has_settings_changes(self) -> bool:
         """Whether the chosen settings differ from the files or from the settings in force."""
-        return bool(self._files) or self._entry.digest != self._store.history.in_force
+        return bool(self._files or self._links) or not self._entry.is_same_as(self._store.history.in_force)
 
     @property
     def confirmation_prompt(self) -> str:
@@ -85,9 +88,11 @@ class Rollback:
             return "Empty the pool and roll back?"
         if names := self.preview.lost_names:
             return f"Clients use {join_names(names)}. Take the last engine away and roll back?"
-        in_force = self._store.history.entry_in_force
-        if in_force is not None and in_force.digest != self._entry.digest:
-            return f"The settings in force proved good on {_format_entry_time(in_force)}. Roll back?"
+        in_force = self._store.history.good_in_force
+        if in_force is not None and not in_force.is_same_as(self._entry):
+            return (
+                f"The settings in force proved good on {format_time(in_force.good_unix_seconds)}. Roll back?"
+            )
         return ""
 
     def announcement_lines(self, cost: list[str]) -> list[str]:
@@ -95,14 +100,16 @@ class Rollback:
 
         ``cost`` has the preview's changed settings, so these are not repeated.
         """
-        when = "were applied" if isinstance(self._entry, RecentSettings) else "proved good"
-        which = f"the settings {self._entry.id}, which {when} on {_format_entry_time(self._entry)}"
+        entry = self._entry
+        which = f"the settings {entry.id} of {format_time(entry.at_unix_seconds)}"
+        which += ", which proved good" if entry.outcome is EntryOutcome.GOOD else ""
         leftovers = [f"not taken back: {sentence}" for sentence in self.leftovers]
         if not self.has_settings_changes:
             return [f"this node already has {which}", OTHER_SETTINGS_HINT, *cost, *leftovers]
         lines = [f"back to {which}:"]
         lines += [f"  {change.action:<18}{change.path}" for change in self._files]
-        if not self._files:
+        lines += [f"  {'switch':<18}{link} to {target}" for link, target in self._links.items()]
+        if not self._files and not self._links:
             lines.append("  the files are already restored")
         if self._differences is None:
             lines.append("  the present files are not valid, so their values cannot be compared")
@@ -111,12 +118,12 @@ class Rollback:
         lines += [f"  {'in the files':<18}{line}" for line in difference_lines(only_in_files)]
         if skipped := self._skipped_settings():
             lines.append(
-                f"  this also takes back the change of {_format_entry_time(skipped)};"
+                f"  this also takes back the change of {format_time(skipped.at_unix_seconds)};"
                 f" to keep it: kvtierctl rollback --to {skipped.id}"
             )
         return lines + cost + leftovers
 
-    def _skipped_settings(self) -> GoodSettings | None:
+    def _skipped_settings(self) -> Entry | None:
         """Returns the newest working settings between the chosen settings and the settings in force.
 
         Returns ``None`` if there are none, or if the target was chosen by id.
@@ -125,18 +132,20 @@ class Rollback:
         for settings in reversed(history.rollback_targets):
             if settings.digest == self._entry.digest:
                 return None
-            if settings.digest != history.in_force and not self._is_chosen_by_id:
+            if settings.digest != history.in_force.digest and not self._is_chosen_by_id:
                 return settings
         return None
 
     def restore_files(self) -> list[str]:
-        """Records the rollback's target, restores the files, and returns lines that name the replaced files' backups.
+        """Records the rollback's target, restores links and files, and returns lines that name the replaced files' backups.
 
         The target is not recorded if the settings do not change and there are no leftovers.
         """
         # Without either, the last change is still there to be taken back.
         if self.has_settings_changes or self.leftovers:
             self._store.record_rollback_target(self._entry.id)
+        # The links first: a start keeps the old target while its weights_id is the old one, but not the reverse.
+        asyncio.run(switch_links(HostView(), self._links))
         self._files = restore(self._store.main_file, self._entry.files)
         return [f"replaced file    kept as {change.kept_as}" for change in self._files if change.kept_as]
 
@@ -148,87 +157,7 @@ class Rollback:
                 {"path": str(change.path), "action": change.action, "kept_as": str(change.kept_as or "")}
                 for change in self._files
             ],
+            "links": self._links,
             "file_differences": [dataclasses.asdict(difference) for difference in self._differences or ()],
             "not_taken_back": self.leftovers,
         }
-
-
-def list_kept_settings(store: SettingsHistoryAccess) -> tuple[dict[str, Any], list[str]]:
-    """Returns the settings that proved good, newest first, as JSON and as text.
-
-    Each entry is compared with the newest. Settings that were only applied recently are left out.
-    """
-    history = store.history
-    in_force = history.entry_in_force
-    entries = []
-    lines = []
-    for entry in reversed(history.entries):
-        changes = _describe_differences(store, history.entries[-1], entry)
-        entries.append({"id": entry.id, "at": entry.at_unix_seconds, "changes": changes})
-        lines.append(
-            f"{entry.id:<4}proved good on {_format_entry_time(entry)}{', in force' if entry is in_force else ''}"
-        )
-        lines += [f"      {change}" for change in changes]
-    if in_force is None:
-        lines.append("the settings in force have not proved good")
-    return {"in_force": in_force.id if in_force else None, "entries": entries}, lines
-
-
-def _describe_differences(store: SettingsHistoryAccess, old: GoodSettings, new: GoodSettings) -> list[str]:
-    """Returns a line for each changed setting, and for each engine with other weights or another image.
-
-    If either side is not valid for this version, returns one line that says so.
-    """
-    try:
-        found = diff_settings(
-            load_copies(store.main_file, old.files), load_copies(store.main_file, new.files)
-        )
-    except InvalidSettingsError:
-        return ["they cannot be compared, because this version of kvtierd does not accept them"]
-    lines = difference_lines(found)
-    for unit, loaded in new.engines.items():
-        if old.engines.get(unit, loaded) != loaded:
-            names = ", ".join([*loaded.paths.values(), *loaded.images.values()])
-            lines.append(f"{unit} ran with other weights or another image: {names}")
-    return lines
-
-
-def _choose_target_settings(store: SettingsHistoryAccess, to: int | None, *, last_good: bool) -> GoodSettings:
-    """Returns the settings with the id ``to``, the newest good settings, or those before the last change.
-
-    Without ``to`` and ``last_good``, an earlier rollback's target wins, and the newest settings are returned if weights
-    or an image have changed since. Raises ``SettingsError`` if no such settings are kept.
-    """
-    history = store.history
-    if to is not None:
-        if entry := history.entry(to):
-            return entry
-        raise SettingsError(
-            f"no settings with the id {to} are kept", hint=OTHER_SETTINGS_HINT, code="rollback.no-such-id"
-        )
-    why = "settings are kept once every unit has been ready with them, unless their verdict was bad"
-    if last_good and history.entries:
-        return history.entries[-1]
-    if not last_good and (returned_to := history.entry(history.returned_to)):
-        return returned_to  # so a second rollback finishes the first, and goes no further
-    if not last_good and (milestones := history.rollback_targets):
-        newest = milestones[-1]
-        entry = history.entry_before_last_change(store.main_file, read_settings_files(store.main_file))
-        if entry is not None and is_moved_back(newest, entry):
-            return entry
-        # If the last change was to weights or an image, the change of settings before it is not the one to take back.
-        if describe_changed_engines(history, newest):
-            return newest
-        if entry is not None:
-            return entry
-        why = "the settings in force are the only ones that have proved good on this node"
-    raise SettingsError(
-        "there are no earlier settings to return to; nothing was changed",
-        why=why,
-        hint=EDIT_BY_HAND_HINT,
-        code="rollback.no-earlier",
-    )
-
-
-def _format_entry_time(entry: GoodSettings) -> str:
-    return time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(entry.at_unix_seconds))

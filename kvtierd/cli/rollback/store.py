@@ -1,16 +1,22 @@
-"""Finds and reads a node's history of good settings, whether or not its daemon runs and its settings are valid."""
+"""Finds and reads a node's history, whether or not its daemon runs and its settings are valid."""
 
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
 from kvtierd.base.files import DirectoryLock
-from kvtierd.base.state_file import StateFile
-from kvtierd.base.state_formats import GOOD_SETTINGS
-from kvtierd.cli.common import DEFAULT_SETTINGS, DEFAULT_SOCKET, final_warnings, settings_path, socket_path
+from kvtierd.cli.common import (
+    DEFAULT_SETTINGS,
+    DEFAULT_SOCKET,
+    final_warnings,
+    settings_path,
+    socket_path,
+    warn,
+)
 from kvtierd.control.client import ControlClient
 from kvtierd.errors import DaemonUnreachableError, SettingsError, StateError
-from kvtierd.rollout.settings_history_file import find_state_directory, is_history_of, read_settings_history
+from kvtierd.node.history.reading import find_state_directory, is_history_of, read_history
+from kvtierd.node.history.store import HistoryStore
 from kvtierd.settings.load import InvalidSettingsError
 
 
@@ -27,7 +33,7 @@ class SettingsHistoryAccess:
         self.main_file = main_file
         self.client = client
         self._state = state
-        self.history = read_settings_history(state / GOOD_SETTINGS.name)
+        self.history = read_history(state, main_file)
         if not is_history_of(self.history, main_file):
             raise SettingsError(
                 f"this node's settings are {self.history.settings_file}, not {main_file}; nothing was changed",
@@ -40,7 +46,7 @@ class SettingsHistoryAccess:
 
         A running daemon saves the settings history when asked.
         """
-        return self.client.save_history().change if self.client is not None else self.history.change
+        return self.client.save_history().change if self.client is not None else self.history.in_force.id
 
     def record_rollback_target(self, entry_id: int) -> None:
         """Records where a rollback goes, so that the next one goes there too if this one is interrupted.
@@ -51,12 +57,12 @@ class SettingsHistoryAccess:
         if self.client is not None:
             self.client.save_history(returning_to=entry_id)
             return
-        path = self._state / GOOD_SETTINGS.name
         lock = DirectoryLock(self._state)
         try:
             lock.acquire()
-            history = read_settings_history(path).with_returned_to(entry_id)
-            StateFile(path, GOOD_SETTINGS).write(history.model_dump(mode="json"))
+            stored = HistoryStore(self._state, self.main_file, warn)
+            stored.settings = stored.settings.with_values(returned_to=entry_id)
+            stored.save()
         except StateError as error:
             if error.stable_code != "state.locked":
                 raise

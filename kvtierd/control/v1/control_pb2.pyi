@@ -94,10 +94,12 @@ class RevisionsRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class RevisionsReply(_message.Message):
-    __slots__ = ("history_json",)
+    __slots__ = ("history_json", "entries_json")
     HISTORY_JSON_FIELD_NUMBER: _ClassVar[int]
+    ENTRIES_JSON_FIELD_NUMBER: _ClassVar[int]
     history_json: str
-    def __init__(self, history_json: _Optional[str] = ...) -> None: ...
+    entries_json: str
+    def __init__(self, history_json: _Optional[str] = ..., entries_json: _Optional[str] = ...) -> None: ...
 
 class PolicyRequest(_message.Message):
     __slots__ = ()

@@ -234,7 +234,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SaveHistory(self, request, context):
-        """Brings good-settings.json up to date. kvtierctl reads that file itself, since it has the settings' secrets.
+        """Brings history.json up to date. kvtierctl reads that file itself, since it has the settings' secrets.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -414,7 +414,7 @@ class ControlServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Revisions(self, request, context):
-        """The cluster's revisions of the settings that this node keeps, without their texts.
+        """This node's history, and the cluster's revisions that it keeps, without their texts.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

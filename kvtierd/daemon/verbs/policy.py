@@ -13,6 +13,7 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.report import PolicyDecisions
 from kvtierd.errors import ActionError, UnitError
 from kvtierd.gateway.membership import GatewayMembership
+from kvtierd.node.history.differences import list_changes
 from kvtierd.node.preview.describe import setting_messages
 from kvtierd.node.state import Node
 from kvtierd.node.stores.adjustments import adjustments_file, read_adjustments
@@ -92,7 +93,7 @@ class PolicyVerbs:
         explained.sort(key=lambda e: _FINDING_ORDER.get(e.state, 9))
         reply.rules.extend(_explanation_message(e, now) for e in explained)
         count = min(last or 10, MAX_ENTRIES)
-        for change in node.applied.changes(reply.unit)[-count:]:
+        for change in list_changes(node.history.settings, reply.unit)[-count:]:
             reply.settings_changes.add(
                 at=change.at_unix_seconds, settings=setting_messages(change.differences)
             )

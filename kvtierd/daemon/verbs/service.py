@@ -24,6 +24,7 @@ from kvtierd.engines.verify.watch import HitProofWatch
 from kvtierd.errors import KvtierError, PlanError, UnitError
 from kvtierd.gateway.membership import GatewayMembership
 from kvtierd.node.applying.restarts import STOP_ORDER
+from kvtierd.node.history.entries import Origin, Source
 from kvtierd.node.preview.drain_cost import shorten_drains_for_rollback
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import Node
@@ -53,7 +54,7 @@ _ACTIONS = {
     pb.ControlUnitRequest.ACTION_STOP: _UnitAction.STOP,
     pb.ControlUnitRequest.ACTION_RESTART: _UnitAction.RESTART,
 }
-Reload = Callable[[bool], Awaitable[pb.ReloadReply]]
+Reload = Callable[[bool, Origin | None], Awaitable[pb.ReloadReply]]
 
 
 def _is_outcome(action: _UnitAction, before: UnitView | None, view: UnitView) -> bool:
@@ -158,7 +159,7 @@ class NodeVerbs:
         """Marks these model names as retired, and reloads the settings; optionally restarts the changed units."""
         # Before the reload, so that the gateways know before the engine leaves.
         self._status.traffic.retire(retired_names)
-        reply = await self._reload(restart_changed)
+        reply = await self._reload(restart_changed, Origin(Source.ROLLBACK) if is_rollback else None)
         if is_rollback:
             self._node.restarts.mark_rollback()
             shorten_drains_for_rollback(reply)

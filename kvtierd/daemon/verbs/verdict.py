@@ -96,7 +96,7 @@ class VerdictVerbs:
         earlier_id = self._last_applied_id()
         send(pb.VerdictUpdate(applying=pb.AppliedChange(earlier_id=earlier_id)))
         reply = await self.reload(restart_changed=True, retired_names=retired_names, is_rollback=is_rollback)
-        number = self.recorder.refreshed_history().change
+        number = self.recorder.refreshed_history().in_force.id
         # Another apply may have come before the number was read. It needs other files.
         were_edited = await asyncio.to_thread(read_settings_files, self.node.settings_file) != files
         applied = pb.AppliedChange(
@@ -106,12 +106,11 @@ class VerdictVerbs:
         return reply
 
     def _describe_withheld(self, preview: pb.ReloadReply) -> pb.AppliedChange:
-        number = self.recorder.refreshed_history().change
+        number = self.recorder.refreshed_history().in_force.id
         return pb.AppliedChange(reply=preview, number=number, earlier_id=self._last_applied_id())
 
     def _last_applied_id(self) -> int:
-        last_applied = self.recorder.refreshed_history().last_applied
-        return last_applied.id if last_applied else 0
+        return max((entry.id for entry in self.recorder.refreshed_history().applied[-1:]), default=0)
 
     async def _check_superseded(self, resumed: pb.AppliedChange) -> RolloutCheck | None:
         """Waits until this daemon has read the settings. Returns an unknown check if they are not the resumed ones."""
@@ -119,7 +118,7 @@ class VerdictVerbs:
         # The apply that follows reads the files again, and must not bring an edit that nobody has asked for.
         files = await asyncio.to_thread(read_settings_files, self.node.settings_file)
         is_unedited = files == contents_by_path(self.node.settings_file, self.node.settings_copies)
-        if is_unedited and self.recorder.refreshed_history().change == resumed.number:
+        if is_unedited and self.recorder.refreshed_history().in_force.id == resumed.number:
             return None
         return RolloutCheck("units", RolloutResult.UNKNOWN, "kvtierd has restarted with other settings")
 

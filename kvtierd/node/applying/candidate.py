@@ -11,6 +11,7 @@ from kvtierd.base.state_file import StateFile
 from kvtierd.node.applying.running import running_digests_for, running_pool
 from kvtierd.node.ceilings import running_ceilings
 from kvtierd.node.gateway_keys import GatewayChange
+from kvtierd.node.history.entries import Origin, SettingsSnapshot, Source
 from kvtierd.node.host_setup import (
     is_stored_plan_newer,
 )
@@ -20,7 +21,6 @@ from kvtierd.node.planning.host_plan import plan_this_host
 from kvtierd.node.preview.describe import snapshot_settings
 from kvtierd.node.state import Node
 from kvtierd.node.stores.adjustments import read_adjustments
-from kvtierd.node.stores.applied_settings import SettingsSnapshot
 from kvtierd.plan.adjustments import Adjustments
 from kvtierd.plan.changes.upgrade import accept_pre_upgrade_digests
 from kvtierd.plan.inventory import Inventory
@@ -29,6 +29,8 @@ from kvtierd.plan.validation.known_failures import tolerate_known_failures
 from kvtierd.plugins import PluginSet
 from kvtierd.settings import Settings
 from kvtierd.settings.difference import diff_setting_values
+
+_AT_START = Origin(Source.START)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -41,6 +43,7 @@ class CandidatePlan:
     inventory: Inventory
     revision: SettingsSnapshot
     edited: Collection[str] = ()  # the engines to restart for their ``config`` files
+    origin: Origin = _AT_START
     retried: Collection[str] = ()  # the failed units to start again
     gateway: GatewayChange = dataclasses.field(default_factory=GatewayChange)
 
@@ -131,7 +134,7 @@ class CandidatePlanner:
         if self._node.plan_state.is_accepted or is_stored_plan_newer(settings, node.settings_file):
             return True
         # The files were saved since, but perhaps with the same values, as after a new comment or a chmod.
-        recorded = node.applied.in_force
+        recorded = node.history.settings.in_force.snapshot
         return recorded is not None and not diff_setting_values(recorded.values, snapshot.values)
 
     def _accept_earlier_forms(self, plan: NodePlan, *, same_settings: bool) -> NodePlan:

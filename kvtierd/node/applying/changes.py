@@ -44,13 +44,14 @@ class ChangeDescriber:
         """Returns the changes that ``new`` brings. A running unit with a new ``config`` file or key counts as stale."""
         running = running_digests_for(self._node, new.plan)
         edited = sorted(running.keys() & new.edited)
+        relinked = sorted(running.keys() & new.origin.relinked)
         with_new_keys = running.keys() & new.gateway.restarts
         reply = describe_change(
             self._node,
             new.settings,
             new.plan,
             new.revision,
-            running=running | dict.fromkeys([*edited, *with_new_keys], EDITED),
+            running=running | dict.fromkeys([*edited, *relinked, *with_new_keys], EDITED),
             files=changed_files,
             workers=self._workers(),
             retried=new.retried,
@@ -59,6 +60,9 @@ class ChangeDescriber:
             why_drain_is_short=self._why_drain_is_short,
         )
         reply.notes.extend(f"the config file of {unit} has been edited since its start" for unit in edited)
+        reply.key_changes.extend(
+            f"{unit} gets new keys, since its link leads to other weights" for unit in relinked
+        )
         deadlocks, order_notes = self._preview_moves(new.settings, new.plan)
         reply.deadlocked_restarts.extend(
             pb.WaitingRestart(unit=unit, why=why) for unit, why in deadlocks.items()

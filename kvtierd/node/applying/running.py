@@ -5,7 +5,7 @@ from kvtierd.plan.changes.cluster_binding import rebound_units
 from kvtierd.plan.engines.pool_wait import without_pool
 from kvtierd.plan.model import NodePlan, PoolPlan
 
-EDITED = "edited"  # stands in for the digest of a unit whose ``config`` file or key has changed
+EDITED = "edited"  # stands in for the digest of a unit whose ``config`` file, link or key has changed
 
 
 def running_pool(node: Node) -> PoolPlan | None:

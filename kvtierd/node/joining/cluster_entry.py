@@ -15,7 +15,7 @@ from pathlib import Path
 from kvtierd.base.clock import unix_seconds
 from kvtierd.base.files import unused_backup_path
 from kvtierd.base.problems import Problem, ProblemKind
-from kvtierd.base.state_formats import CHANGES, ENDPOINT, GOOD_SETTINGS, VOTER_EPOCH
+from kvtierd.base.state_formats import ENDPOINT, HISTORY, VOTER_EPOCH
 from kvtierd.cluster.certificates.validation import resolve_node_name
 from kvtierd.cluster.coordination import LEASE_EPOCH_FILE
 from kvtierd.cluster.preflight import check_certificates, check_host_is_node, read_stored_voter
@@ -118,6 +118,7 @@ class ClusterEntry:
         is_foreign = owner not in {"", name}
         if is_foreign:
             set_aside_records(settings, owner, endpoint_runs=ENDPOINT_ID in running)
+            node.history.forget_other_node()
             self._forget_history()
         # Last, because the votes name the owner if there is no plan.
         voter = set_aside_votes(settings, name)
@@ -229,8 +230,8 @@ def set_aside_records(settings: Settings, owner: str, *, endpoint_runs: bool) ->
     state = Path(settings.paths.state)
     files = [
         Path(settings.paths.runtime) / LEASE_EPOCH_FILE,  # the daemon would resume the owner's lease
-        state / CHANGES.name,  # units would fall back on the owner's addresses
-        state / GOOD_SETTINGS.name,  # a rollback would bring the owner's name back
+        state
+        / HISTORY.name,  # a rollback would bring the owner's name back, and a unit's fallback its addresses
     ]
     if not endpoint_runs:
         files.append(state / ENDPOINT.name)  # it may say that the master of this epoch is on this host

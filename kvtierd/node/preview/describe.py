@@ -6,6 +6,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from kvtierd.base.secrets.redact import redact
 from kvtierd.base.wording import state_sentence
 from kvtierd.control.v1 import control_pb2 as pb
+from kvtierd.node.history.differences import find_differences, find_served_names
+from kvtierd.node.history.entries import SettingsSnapshot
 from kvtierd.node.preview.drain_cost import predict_drains
 from kvtierd.node.preview.key_cost import describe_key_change
 from kvtierd.node.preview.request_cost import (
@@ -14,7 +16,6 @@ from kvtierd.node.preview.request_cost import (
     renamed_engines,
 )
 from kvtierd.node.state import Node
-from kvtierd.node.stores.applied_settings import SettingsSnapshot
 from kvtierd.plan.changes.compare import PlanChanges, compare_plans
 from kvtierd.plan.gateways.models import served_names
 from kvtierd.plan.memcache.crash_purge import memcache_versions_in, why_crash_purges, why_no_gate
@@ -73,8 +74,8 @@ def describe_change(
         down = [unit.id for unit in plan.units if unit.id in retried and unit.id not in running]
         changes = dataclasses.replace(changes, changed_down_units=down)
     actual_digests = node.supervisor.running_digests()
-    differences = node.applied.differences(revision, actual_digests)
-    renamed = renamed_engines(node.applied.served_names(actual_digests), revision.served_names)
+    differences = find_differences(node.history.settings, revision, actual_digests)
+    renamed = renamed_engines(find_served_names(node.history.settings, actual_digests), revision.served_names)
     together = node.incompatible_members(plan) if settings.has_pool else []
     urgent = {*together, *awaited_members}
     drains = predict_drains(node.plan, plan, changes, workers, urgent=urgent, why_short=why_drain_is_short)

@@ -1,37 +1,16 @@
-"""Reads plan.json, reconstructs the failover plans that it lacks, and runs the migration that needs it.
+"""Reads plan.json, and reconstructs the failover plans that it lacks.
 
 A restarted daemon must follow a failover even while it cannot make a new plan. The file has only rendered text, so the
 master's URLs are substituted there. The first accepted plan replaces the result.
 """
 
 import re
-from pathlib import Path
 from typing import Any
 
-from kvtierd.base.migrations import drop_outdated_settings
-from kvtierd.base.state_file import StateFile, as_stored
-from kvtierd.base.state_formats import APPLIED_SETTINGS, PLAN
-from kvtierd.base.tasks import suppress_and_log
-from kvtierd.errors import StateError
 from kvtierd.plan.model import DirectPlan, FileSpec, MetaAddress, NodePlan, UnitSpec
 from kvtierd.plan.network.direct import master_urls
 
 _SERVER_FILES = ("mmc-meta.conf", "mmc-local-admin.conf")  # these name this node, whichever is the master
-
-
-def migrate_applied_settings(state_dir: Path) -> None:
-    """Runs the migration that needs the stored plan. Call it at the start, before the applied settings are read.
-
-    A damaged file is left for its own reader to report.
-    """
-    plan = StateFile(state_dir / PLAN.name, PLAN).load(NodePlan.from_stored, None)
-    if plan is None:
-        return
-    file = StateFile(state_dir / APPLIED_SETTINGS.name, APPLIED_SETTINGS)
-    with suppress_and_log(f"migrate {file.path}", StateError):
-        stored = file.read(as_stored)
-        if stored is not None and (migrated := drop_outdated_settings(stored, plan.made_by)) != stored:
-            file.write(migrated)
 
 
 def restore_plan(stored: Any) -> NodePlan:

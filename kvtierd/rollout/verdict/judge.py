@@ -78,7 +78,7 @@ class ChangeJudge:
         if compares_traffic and has_unit_or_file_changes(preview):
             await watch.measure_baseline()
         reply = await watch.apply(apply)
-        change_number = self._recorder.refreshed_history().change
+        change_number = self._recorder.refreshed_history().in_force.id
         if loss := readiness.check_lost_names(reply, retired_names):
             judgement = ChangeJudgement(RolloutVerdict.BAD, [loss], reply)
         else:

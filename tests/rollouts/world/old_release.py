@@ -9,12 +9,11 @@ _ENGINE_FIELDS = (
 
 
 def strip_newer_fields(directory):
-    _rewrite(directory / "state/changes.json", _old_changes)
-
-
-def _rewrite(file, convert):
-    if file.exists():
-        file.write_text(json.dumps(convert(json.loads(file.read_text()))))
+    file = directory / "state/history.json"
+    stored = json.loads(file.read_text()) if file.exists() else {}
+    if "units" in stored:
+        file.with_name("changes.json").write_text(json.dumps(_old_changes(stored.pop("units"))))
+        file.write_text(json.dumps(stored))
 
 
 def _only(record, fields):

@@ -15,7 +15,6 @@ from structlog.testing import capture_logs
 from kvtierd import __version__
 from kvtierd.base.files import DirectoryLock
 from kvtierd.cli import main
-from kvtierd.cli.rollback import leftovers
 from kvtierd.cli.rollback.steps import Rollback
 from kvtierd.control.client import ControlClient
 from kvtierd.control.handlers import handlers_of
@@ -24,15 +23,19 @@ from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.daemon.verbs.settings_history import SettingsHistoryVerbs
 from kvtierd.daemon.verbs.verdict import VerdictVerbs
 from kvtierd.errors import SettingsError, StateError
-from kvtierd.node.planning import host_plan
-from kvtierd.rollout.good_settings import (
+from kvtierd.node.history.entries import (
+    KEPT_ENTRIES,
     MAX_CONTENT_BYTES,
-    MAX_ENTRIES,
-    GoodSettings,
+    Entry,
+    EntryOutcome,
     LoadedContents,
-    RecentSettings,
+    Origin,
     SettingsHistory,
+    Source,
 )
+from kvtierd.node.history.store import HistoryStore
+from kvtierd.node.planning import host_plan
+from kvtierd.rollout import way_back
 from kvtierd.rollout.records import RolloutRecord
 from kvtierd.rollout.revision import Contents, Revision
 from kvtierd.rollout.settings_recorder import SettingsRecorder
@@ -63,7 +66,7 @@ class Lab:
         self.drop_in = self.file.parent / "conf.d/more.toml"
         self.drop_in.parent.mkdir()
         node.runtime_dir.mkdir()
-        self.stored = node.state_dir / "good-settings.json"
+        self.stored = node.state_dir / "history.json"
         self.capsys = capsys
         self.changes = RolloutRecord()
         self.applier = make_applier(node)
@@ -83,7 +86,9 @@ class Lab:
         self.server = ControlServer(handlers, self.socket)
 
     async def _reload(self, restart_changed, retired_names=(), is_rollback=False):
-        return await self.applier.reload(restart_changed)
+        return await self.applier.reload(
+            restart_changed, origin=Origin(Source.ROLLBACK) if is_rollback else None
+        )
 
     async def _judge_change(self, _preview, apply, _limits, **_options):
         reply = await apply()
@@ -107,6 +112,10 @@ class Lab:
             self.node.supervisor.run(self.node.plan.units)
         self.keeper.run_round()
         await self.keeper.job.wait()
+
+    async def update(self):
+        self.node.supervisor.run(self.node.plan.units)
+        await self.keeper.update()
 
     async def text(self, *options, verb="rollback"):
         def run():
@@ -155,7 +164,7 @@ class Lab:
 
     @property
     def ids(self):
-        return [entry.id for entry in self.keeper.history.entries]
+        return [entry.id for entry in self.keeper.history.good]
 
 
 @pytest.fixture(scope="module")
@@ -234,6 +243,14 @@ async def test_a_good_change_is_taken_back_once_and_ids_lead_anywhere(lab):
         await lab.round()
     listed = await lab.rollback("--list")
     assert (listed["in_force"], listed["entries"][1]["changes"]) == (3, ["pool.evict_high: 70 -> 90"])
+    assert [(row["id"], row["source"], row["outcome"], *row["changes"]) for row in listed["history"]] == [
+        (6, "rollback", "good", "pool.evict_high: 90 -> 70"),
+        (5, "rollback", "good", "pool.evict_high: 80 -> 90"),
+        (4, "rollback", "good", "pool.evict_high: 70 -> 80"),
+        (3, "apply", "good", "pool.evict_high: 80 -> 70"),
+        (2, "apply", "good", "pool.evict_high: 90 -> 80"),
+        (1, "apply", "good"),
+    ]
 
 
 async def test_a_failed_change_that_was_undone_by_hand_is_not_taken_back_twice(lab):
@@ -277,13 +294,13 @@ async def test_what_proves_settings(lab):
 
 async def test_a_bad_verdict_lasts_until_a_good_one(lab):
     await lab.apply(80)
-    change = lab.keeper.history.change
+    change = lab.keeper.history.in_force.id
 
     async def record(*, is_bad):
         await lab.keeper.update(lambda history: history.with_verdict(change, is_bad=is_bad))
 
     await record(is_bad=True)
-    lab.keeper = SettingsRecorder(lab.node, lab.changes)  # the next daemon
+    lab.node.history = HistoryStore(lab.node.state_dir, lab.file, pytest.fail)  # the next daemon
     lab.drop_in.write_text("# a comment makes them no better\n")
     await lab.apply()
     assert lab.ids == [1]
@@ -380,9 +397,9 @@ async def test_apply_takes_nothing_back_once_somebody_has_applied_other_settings
 async def test_apply_takes_nothing_back_if_other_settings_come_while_it_plans_the_way_back(lab, monkeypatch):
     preview = lab.applier.preview
 
-    async def preview_and_apply(copies):
+    async def preview_and_apply(*arguments):
         await lab.apply(70, proves=False)
-        return await preview(copies)
+        return await preview(*arguments)
 
     monkeypatch.setattr(lab.applier, "preview", preview_and_apply)
     write_settings(lab.file, high=80)
@@ -520,80 +537,117 @@ async def test_a_link_is_kept_and_not_written_through(lab):
     assert lab.drop_in.lstat().st_mode == stat.S_IFREG | 0o600
 
 
-async def test_changed_weights_are_named_and_cost_no_earlier_change(lab, tmp_path):
-    (tmp_path / "v1").mkdir()
+@pytest.fixture
+async def link(lab, tmp_path):
+    """The settings 2 have proved good with an engine whose link leads to v1."""
+    for version in ("v1", "v2"):
+        (tmp_path / version).mkdir()
     link = tmp_path / "model"
-    contents = Contents(real_paths={str(link): str(tmp_path / "v1")}, weights="1")
-    lab.changes.get_or_add(ENGINE).record_ready(Revision(spec=unit_spec(ENGINE), contents=contents), "1")
+    link.symlink_to("v1")
     await lab.apply(80, proves=False)
     change_plan(lab.node, units=(*lab.node.plan.units, unit_spec(ENGINE)))
-    await lab.round()
-    link.symlink_to("v1")
+    await serve_with(lab, link)
+    return link
+
+
+async def serve_with(lab, link):
+    contents = Contents(real_paths={str(link): str(link.resolve())}, weights=link.resolve().name)
+    lab.changes.get_or_add(ENGINE).record_ready(Revision(spec=unit_spec(ENGINE), contents=contents), "1")
+    await lab.update()
+
+
+def switch(link, target):
+    link.unlink()
+    link.symlink_to(target)
+
+
+@pytest.mark.parametrize(("target", "has_served"), [("v2", False), ("v2", True), ("mistyped", False)])
+async def test_a_switched_link_goes_back_and_costs_no_earlier_change(lab, link, target, has_served):
     assert (await lab.rollback("--dry-run"))["to"] == 1
-    lab.changes.get_or_add(ENGINE).starting = Revision(spec=unit_spec(ENGINE), contents=Contents(weights="2"))
+    switch(link, target)
+    if has_served:
+        await serve_with(lab, link)
+        newest = (await lab.rollback("--list"))["history"][0]
+        assert (newest["id"], newest["source"], newest["outcome"]) == (3, "weights", "good")
+    report = await lab.rollback()
+    assert (report["to"], report["not_taken_back"], link.readlink(), lab.high) == (2, [], Path("v1"), 80)
+
+
+async def test_weights_that_are_overwritten_or_gone_are_named(lab, link):
+    failed = Contents(real_paths={str(link): str(link.resolve())}, weights="other")
+    lab.changes.get_or_add(ENGINE).starting = Revision(spec=unit_spec(ENGINE), contents=failed)
     lab.node.supervisor.change(ENGINE, state="failed")
     report = await lab.rollback("--dry-run")
-    assert (report["to"], "other weights" in report["not_taken_back"][0]) == (2, True)
-    link.unlink()
+    assert (report["to"], report["not_taken_back"]) == (2, [Mentions("other weights")])
+    link.resolve().rmdir()
+    switch(link, "v2")
+    assert (await lab.rollback(code=1))["not_taken_back"][0] == Mentions("bring those weights back")
+    assert (link.readlink(), lab.high) == (Path("v2"), 80)
+
+
+def entry(digest="", content=b"", **fields):
+    copy = FileCopy.model_construct(drop_in="", content=content, mode=0o600, uid=0, gid=0)
+    return Entry(at_unix_seconds=0, digest=digest, files=(copy,), **fields)
+
+
+async def plan_way_to(**loaded):
+    history = SettingsHistory(entries=(entry(id=1, engines={ENGINE: LoadedContents(**loaded)}),))
+    return await way_back.plan_way_back(history, 1)
+
+
+async def test_a_moved_tag_is_named(monkeypatch):
+    monkeypatch.setattr(way_back, "image_id", lambda _: "sha256:2")
+    way = await plan_way_to(images={"moved:1": "sha256:1", "same:1": "sha256:2"})
+    assert way.leftovers == [Mentions("docker tag sha256:1 moved:1")]
+
+
+async def test_an_earlier_weights_id_needs_its_weights(tmp_path):
+    link = tmp_path / "current"
     link.symlink_to("v2")
-    (sentence,) = (await lab.rollback(code=1))["not_taken_back"]
-    assert (f"ln -sfn {tmp_path}/v1 {link}" in sentence, lab.high) == (True, 80)
-
-
-def entry(digest="", **fields):
-    copy = FileCopy(drop_in="", content=b"", mode=0o600, uid=0, gid=0)
-    return GoodSettings(at_unix_seconds=0, digest=digest, files=(copy,), **fields)
-
-
-def test_a_moved_tag_is_named(monkeypatch):
-    monkeypatch.setattr(leftovers, "image_id", lambda _: "sha256:2")
-    ran_with = entry(engines={ENGINE: LoadedContents(images={"moved:1": "sha256:1", "same:1": "sha256:2"})})
-    (sentence,) = leftovers.describe_changed_engines(SettingsHistory(), ran_with)
-    assert "docker tag sha256:1 moved:1" in sentence
-
-
-def test_an_earlier_weights_id_needs_its_link_back_first(tmp_path):
-    link = tmp_path / "model"
-    older, newer = (
-        entry(engines={ENGINE: LoadedContents(paths={str(link): str(tmp_path / v)})}) for v in ("v1", "v2")
-    )
-    engine = {"name": "a", "plugin": "refengine", "port": 8000, "model": str(link), "weights_id": "v1"}
+    (tmp_path / "v2/model").mkdir(parents=True)
+    engine = {"name": "a", "plugin": "refengine", "port": 8000, "model": f"{link}/model", "weights_id": "v1"}
     settings = Settings(pool={"dram": 1 << 30}, engine=[engine])
-    link.symlink_to("v2")
-    assert not leftovers.is_moved_back(newer, older)
+    paths = {f"{link}/model": f"{tmp_path}/v1/model"}
     with pytest.raises(SettingsError, match="answer wrongly"):
-        leftovers.refuse_wrong_weights_id(older, settings)
-    link.unlink()
-    link.symlink_to("v1")
-    assert leftovers.is_moved_back(newer, older)
-    leftovers.refuse_wrong_weights_id(older, settings)
+        (await plan_way_to(paths=paths)).refuse_wrong_weights_id(settings)
+    (tmp_path / "v1/model").mkdir(parents=True)
+    way = await plan_way_to(paths=paths)
+    way.refuse_wrong_weights_id(settings)
+    assert way.links == {str(link): f"{tmp_path}/v1"}
 
 
 def test_other_voters_are_named():
     peers = [{"name": name, "address": f"127.0.0.{number}"} for number, name in enumerate("cba", 1)]
     settings = Settings(pool={"dram": 1 << 30}, cluster={"mode": "lease", "peers": peers})
-    assert leftovers.describe_changed_voters(SettingsHistory(voters=tuple("abc")), settings) == []
+    assert way_back.describe_changed_voters(SettingsHistory(voters=tuple("abc")), settings) == []
     assert (
         "voters accept --removed d "
-        in leftovers.describe_changed_voters(SettingsHistory(voters=tuple("abd")), settings)[0]
+        in way_back.describe_changed_voters(SettingsHistory(voters=tuple("abd")), settings)[0]
     )
 
 
-def test_only_the_last_entries_are_kept():
-    history = SettingsHistory()
-    for number in range(MAX_ENTRIES + 2):
-        history = history.with_good(entry(str(number)))
-    assert [kept.id for kept in history.entries] == list(range(3, MAX_ENTRIES + 3))
+def test_failed_changes_displace_no_good_settings():
+    history = SettingsHistory().with_accepted(entry("good"), {}).with_good(0)
+    for number in range(KEPT_ENTRIES + 2):
+        history = history.with_accepted(entry(str(number)), {})
+    assert [kept.id for kept in history.entries] == [1, *range(4, KEPT_ENTRIES + 4)]
 
 
-def test_large_settings_displace_all_but_the_newest_good_ones():
-    copy = FileCopy.model_construct(
-        drop_in="", content=bytes(MAX_CONTENT_BYTES // 3), mode=0o600, uid=0, gid=0
-    )
-    history = SettingsHistory().with_good(GoodSettings(at_unix_seconds=0, digest="good", files=(copy,)))
+def test_large_settings_displace_the_files_of_all_but_the_newest_good_ones():
+    content = bytes(MAX_CONTENT_BYTES // 3)
+    history = SettingsHistory().with_accepted(entry("good", content), {}).with_good(0)
     for digest in "abc":
-        history = history.with_applied(RecentSettings(at_unix_seconds=0, digest=digest, files=(copy,)))
-    assert [kept.digest for kept in (*history.entries, *history.recent)] == ["good", "b", "c"]
+        history = history.with_accepted(entry(digest, content), {})
+    assert [kept.digest for kept in history.applied] == ["good", "b", "c"]
+
+
+def test_bad_weights_do_not_make_their_settings_bad():
+    history = SettingsHistory().with_accepted(entry("same"), {}).with_good(0)
+    history = history.with_accepted(entry("same", old_runs=("1",)), {}).with_verdict(2, is_bad=True)
+    assert ([kept.outcome for kept in history.entries], history.bad) == (
+        [EntryOutcome.GOOD, EntryOutcome.BAD],
+        (),
+    )
 
 
 @pytest.mark.parametrize("verdict", [RolloutVerdict.UNCHANGED, RolloutVerdict.READY, RolloutVerdict.BAD])
@@ -638,7 +692,7 @@ async def test_a_rollback_that_fails_says_that_the_bad_settings_stay_in_force(la
 
     async def fill_disk():
         owner, name, failing = {
-            "save the history": (lab.keeper, "_save", mock.AsyncMock),
+            "save the history": (lab.node.history, "save", mock.Mock),
             "plan": (lab.applier, "preview", mock.AsyncMock),
             "restore the files": (restore, "_stage_replacement", mock.Mock),
             "apply": (lab.applier, "reload", mock.AsyncMock),
@@ -666,7 +720,7 @@ async def test_a_rollback_that_fails_after_its_apply_does_not_say_so(lab):
     ("later_changes", "edited_high", "verdict"), [(0, 90, "ready"), (1, 90, "unproven"), (0, 80, "unproven")]
 )
 async def test_a_wait_is_resumed_only_under_its_own_settings(lab, later_changes, edited_high, verdict):
-    resumed = pb.AppliedChange(number=lab.keeper.history.change - later_changes)
+    resumed = pb.AppliedChange(number=lab.keeper.history.in_force.id - later_changes)
     write_settings(lab.file, high=edited_high)
 
     def resume():

@@ -11,7 +11,7 @@ import pytest
 
 from kvtierd.base.http import fetch_text
 from kvtierd.base.sockets import listeners_on
-from kvtierd.base.state_formats import GOOD_SETTINGS, MAINTENANCE, REVISIONS
+from kvtierd.base.state_formats import HISTORY, MAINTENANCE
 from kvtierd.cluster.leadership import LeadershipState
 from kvtierd.cluster.membership import Membership
 from kvtierd.cluster.peers.facts import Incident, NodeFacts, PlacedEngine
@@ -19,6 +19,8 @@ from kvtierd.cluster.peers.marks import MaintenanceMark
 from kvtierd.endpoint.control import EndpointControl
 from kvtierd.engines.drain import DrainResult
 from kvtierd.gateway.workers import Confirmation
+from kvtierd.node.history.entries import Entry
+from kvtierd.node.history.reading import read_history
 from kvtierd.node.restart_queue import Restart
 from kvtierd.node.state import PlanState
 from kvtierd.plan.gateway import GatewayPlan, Worker
@@ -29,7 +31,6 @@ from kvtierd.pool.failover import switchover
 from kvtierd.pool.link import PoolLink
 from kvtierd.pool.state_machine import PoolView
 from kvtierd.revisions.signature import sign_revision
-from kvtierd.rollout.settings_recorder import SettingsRecorder
 from kvtierd.settings.copies import load_and_copy
 from kvtierd.workload.demo import free_ports
 from tests.support.fake_kernel import MIB2, FakeKernel
@@ -77,13 +78,13 @@ async def test_without_a_plan_a_restart_that_cannot_be_made_gets_its_answer(make
 def accept_settings(lab):
     lab.node.settings_file.write_text('[pool]\ndram = "1GiB"\n')
     _, lab.node.settings_copies = load_and_copy(lab.node.settings_file)
+    accepted = Entry(at_unix_seconds=0, digest="accepted", files=lab.node.settings_copies)
+    lab.node.history.settings = lab.node.history.settings.with_accepted(accepted, {})
 
 
 def stored_good_settings(lab):
     """Returns the entries that ``kvtierctl rollback`` can return to."""
-    if not (lab.node.state_dir / GOOD_SETTINGS.name).exists():
-        return ()
-    return SettingsRecorder(lab.node, lab.daemon.parts.attempts.record).history.entries
+    return read_history(lab.node.state_dir, lab.node.settings_file).good
 
 
 async def test_a_witness_keeps_its_settings_for_a_rollback(make_lab):
@@ -116,7 +117,7 @@ async def test_settings_are_kept_for_a_rollback_once_their_units_are_ready(make_
     lab.plan(HOLDER)
     await lab.run_until_ready()
     await lab.round()
-    assert not lab.daemon.parts.settings_recorder.history.entries, (
+    assert not lab.daemon.parts.settings_recorder.history.good, (
         "the lab has no MetaService, so its pool is down"
     )
     with mock.patch.object(PoolLink, "pool_view", PoolView("joinable", ())):
@@ -249,8 +250,8 @@ async def test_a_new_daemon_goes_on_with_the_stored_revision(make_lab, has_plan)
     signed = sign_revision(
         make_revision(1, cluster=node.settings.cluster.name), lambda _: b"checked when it came"
     )
-    (node.state_dir / REVISIONS.name).write_bytes(
-        REVISIONS.encode({"entries": [{"number": 1, "signed": signed.model_dump()}]})
+    (node.state_dir / HISTORY.name).write_bytes(
+        HISTORY.encode({"revisions": {"entries": [{"number": 1, "signed": signed.model_dump()}]}})
     )
     lab = make_lab(cluster=FOLLOWER)
     lab.plan(master="b")

@@ -28,7 +28,7 @@ from tests.unit.cluster.certificates_lab import put, yesterday
 
 pytestmark = pytest.mark.slow
 
-HISTORY = {"changes.json", "good-settings.json", "endpoint-state.json"}
+HISTORY = {"history.json", "endpoint-state.json"}
 OF_THE_HOST = {"disks.json", "tier.json", "identities.json", "cluster/master.json"}
 
 

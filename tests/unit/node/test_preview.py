@@ -6,10 +6,11 @@ from unittest import mock
 
 import pytest
 
-from kvtierd.base.state_formats import APPLIED_SETTINGS
+from kvtierd.base.state_formats import HISTORY
 from kvtierd.cli.apply_text import cost_lines, dry_run_lines, outcome_lines, setting_lines
 from kvtierd.control.v1 import control_pb2 as pb
 from kvtierd.node.apply import SettingsApplier
+from kvtierd.node.history.differences import describe_history, list_changes
 from kvtierd.node.preview.key_cost import describe_key_change
 from kvtierd.plan.model import KeyPlan
 from kvtierd.settings import load_settings
@@ -80,9 +81,9 @@ async def test_a_new_model_is_named_with_its_keys_and_name_until_the_engine_runs
     lab.start(A)
     assert await lab.dry_run() == "there is nothing to apply\ndry run: nothing was changed"
     await lab.restart_daemon()
-    (change,) = lab.node.applied.changes(A)
+    (change,) = list_changes(lab.node.history.settings, A)
     assert [difference.key for difference in change.differences] == ["engine.a.model"]
-    assert not lab.node.applied.changes(B)
+    assert not list_changes(lab.node.history.settings, B)
 
 
 async def test_the_old_value_is_the_one_that_each_engine_runs_with(lab):
@@ -104,12 +105,12 @@ async def test_a_change_that_is_taken_back_before_its_restart_is_named_once(lab)
     assert await lab.changed() == []
 
 
-async def test_a_secret_edited_while_the_daemon_was_down_is_named_but_neither_sent_nor_stored(lab):
+async def test_a_secret_edited_while_the_daemon_was_down_is_named_but_not_sent(lab):
     lab.edit("hunter-a", "hunter-new")
     await lab.restart_daemon()
     assert await lab.changed() == [Mentions("engine.a.env.HF_TOKEN")]
     assert "hunter" not in str(await lab.applier.preview())
-    assert "hunter" not in (lab.node.state_dir / APPLIED_SETTINGS.name).read_text()
+    assert "hunter" not in str(describe_history(lab.node.history.settings, lab.node.settings_file))
 
 
 async def test_a_resize_that_waits_is_still_named(lab):
@@ -127,8 +128,15 @@ async def test_a_setting_of_the_daemon_alone_is_a_change(lab):
     reply = await lab.applier.reload(True)
     assert outcome_lines(reply, "") == [Mentions("observe.exporter", "19999")]
     assert outcome_lines(reply, "", announced) == ["the settings are applied; no unit restarts"]
-    assert len(lab.node.applied.changes()) == 1
-    assert not lab.node.applied.changes(A)
+    assert (
+        len(
+            list_changes(
+                lab.node.history.settings,
+            )
+        )
+        == 1
+    )
+    assert not list_changes(lab.node.history.settings, A)
 
 
 async def test_a_failed_engine_is_named_when_nothing_changes(lab):
@@ -139,7 +147,7 @@ async def test_a_failed_engine_is_named_when_nothing_changes(lab):
 
 
 async def test_a_record_that_cannot_be_read_or_written_refuses_no_settings(lab):
-    file = lab.node.state_dir / APPLIED_SETTINGS.name
+    file = lab.node.state_dir / HISTORY.name
     file.unlink()
     file.mkdir()
     await lab.restart_daemon()

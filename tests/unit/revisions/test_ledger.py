@@ -20,10 +20,13 @@ from kvtierd.cluster.peers.network import PeerNetwork
 from kvtierd.cluster.peers.server import RevisionHandlers, RpcHandlers
 from kvtierd.cluster.v1 import peers_pb2, peers_pb2_grpc
 from kvtierd.errors import ClusterError
+from kvtierd.node.history.entries import Entry
+from kvtierd.node.history.store import HistoryStore
 from kvtierd.revisions import ledger as ledger_module
 from kvtierd.revisions.ledger import KEPT_REVISIONS, LATE_FAILURE_SECONDS, Ledger
 from kvtierd.revisions.model import Content, History, HostStage, Offer, RevisionFailure, SignedRevision
 from kvtierd.revisions.signature import sign_revision
+from kvtierd.settings.copies import FileCopy
 from tests.unit.cluster import peer_lab
 from tests.unit.revisions.revision_lab import make_revision
 
@@ -46,7 +49,14 @@ def node(keys, tmp_path):
     (tmp_path / "ca.pem").write_bytes((keys.directory / "ca.pem").read_bytes())
     cluster = SimpleNamespace(name="lab", tls=SimpleNamespace(ca=tmp_path / "ca.pem"))
     holder = SimpleNamespace(cluster=cluster)
-    return SimpleNamespace(state_dir=tmp_path, events=EventLog(tmp_path), settings=holder, membership=holder)
+    return restarted(
+        SimpleNamespace(state_dir=tmp_path, events=EventLog(tmp_path), settings=holder, membership=holder)
+    )
+
+
+def restarted(node):
+    node.history = HistoryStore(node.state_dir, node.state_dir / "s.toml", node.events.report_damaged_file)
+    return node
 
 
 async def offer(ledger, revision, ca):
@@ -59,9 +69,14 @@ async def offer(ledger, revision, ca):
 async def test_a_damaged_revision_in_the_file_stops_neither_the_daemon_nor_its_history(keys, node, position):
     ledger = Ledger(node)
     payload = [await offer(ledger, make_revision(number), keys.ca) for number in (1, 2)][position].payload
-    file = node.state_dir / "revisions.json"
+    node.history.settings = node.history.settings.with_accepted(Entry(at_unix_seconds=0, digest="kept"), {})
+    node.history.save()
+    file = node.state_dir / "history.json"
     file.write_text(file.read_text().replace(payload, payload[:40] + payload[40:].swapcase()))
-    assert Ledger(node).history().rows == ()
+    damaged = file.read_text()
+    assert (Ledger(restarted(node)).history().rows, node.history.settings.in_force.digest) == ((), "kept")
+    await offer(Ledger(node), make_revision(3), keys.ca)
+    assert [copy.read_text() for copy in node.state_dir.glob("history.json.damaged-*")] == [damaged]
 
 
 async def test_no_node_can_forge_a_revision_or_bring_one_of_another_cluster(keys, node):
@@ -95,10 +110,10 @@ async def test_no_node_can_forge_a_revision_or_bring_one_of_another_cluster(keys
 
 async def test_an_older_revision_is_not_taken_again_even_by_the_next_daemon(keys, node):
     await offer(Ledger(node), make_revision(2, "new = 1"), keys.ca)
-    ledger = Ledger(node)
+    ledger = Ledger(restarted(node))
     await offer(ledger, make_revision(1, "old = 1"), keys.ca)
     assert ledger.revision.content.text == "new = 1"
-    assert (node.state_dir / "revisions.json").stat().st_mode & 0o077 == 0
+    assert (node.state_dir / "history.json").stat().st_mode & 0o077 == 0
 
 
 async def test_two_texts_under_one_number_are_both_passed_on_until_a_higher_one_comes(keys, node):
@@ -140,10 +155,19 @@ async def test_no_value_of_the_settings_reaches_the_events_or_an_offer_in_the_cl
 async def test_the_history_is_bounded_and_knows_the_file_from_before_a_revision(keys, node):
     ledger = Ledger(node)
     for number in range(1, KEPT_REVISIONS + 3):
-        await offer(ledger, make_revision(number), keys.ca)
-        ledger.entry.replaced_text = f"before {number}" if number % 2 else None
+        signed = await offer(ledger, make_revision(number), keys.ca)
+        if number % 2:
+            file = FileCopy.model_construct(
+                drop_in="", content=f"before {number}".encode(), mode=0, uid=0, gid=0
+            )
+            replaced = Entry(
+                at_unix_seconds=0, files=(file,), replaced_by=signed.id, replaced_links={"/w": f"/{number}"}
+            )
+            node.history.settings = node.history.settings.with_replaced(replaced)
     assert len(ledger.history().rows) == KEPT_REVISIONS
     assert ledger.text_for(Content(number=5)) == "before 7"
+    assert ledger.links_for(Content(number=5, links={"/w": "/signed"})) == {"/w": "/7"}
+    assert ledger.links_for(Content(number=KEPT_REVISIONS + 1, links={"/w": "/signed"})) == {"/w": "/signed"}
     assert ledger.text_for(Content(number=KEPT_REVISIONS + 1)) is None
 
 

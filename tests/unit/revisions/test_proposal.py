@@ -117,7 +117,18 @@ def test_the_same_text_is_signed_again_only_if_a_host_has_something_to_do():
     ended = Head(1, make_revision(1, NEW), (Progress(),))
     under_way = Head(1, make_revision(1, NEW), (Progress(nodes=("a",)),))
     restarts = {"a": Preview(effect=Effect(units=("chat",)))}
-    assert is_signed_already(ended, NEW, hosts(NEW))
-    assert is_signed_already(under_way, NEW, restarts)
-    assert not is_signed_already(ended, NEW, restarts)
-    assert not is_signed_already(ended, OLD, hosts(NEW))
+    new = Content(number=2, text=NEW)
+    assert is_signed_already(ended, new, hosts(NEW))
+    assert is_signed_already(under_way, new, restarts)
+    assert not is_signed_already(ended, new, restarts)
+    assert not is_signed_already(ended, Content(number=2, text=OLD), hosts(NEW))
+    assert not is_signed_already(under_way, Content(number=2, text=NEW, links={"/w": "v2"}), restarts)
+
+
+def test_a_link_is_signed_only_if_a_host_has_it_and_all_can_switch_one():
+    draft = make_revision(0, content=Content(number=1, text=NEW, links={"/w": "v2"}))
+    having, lacking, of_0_7_0 = Preview(links=("/w",)), Preview(links=()), Preview()
+    assert complete_revision(draft, 1, {"a": having, "b": lacking}, []).content.links == {"/w": "v2"}
+    assert "no host has" in refusal(draft, {"b": lacking}).message
+    assert "on b is too old" in refusal(draft, {"a": having, "b": of_0_7_0}).message
+    assert Preview.decode(lacking.encode()) == lacking

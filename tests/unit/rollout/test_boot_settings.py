@@ -147,8 +147,8 @@ async def test_a_boot_is_noticed_although_the_runtime_directory_has_outlasted_it
         (lambda host: host.file.unlink(), "removed"),
         (lambda host: host.file.write_text("[no"), "no longer says where"),
         (lambda host: host.edit('/state"', '/staet"'), "none that proved good"),
-        (lambda host: (host.node.state_dir / "good-settings.json").write_text("{"), "cannot be used"),
-        (lambda host: (host.node.state_dir / "good-settings.json").chmod(0o666), "not a private file"),
+        (lambda host: (host.node.state_dir / "history.json").write_text("{"), "cannot be used"),
+        (lambda host: (host.node.state_dir / "history.json").chmod(0o666), "not a private file"),
         (lambda host: host.edit("[node]", '[node]\nname = "other"'), "and this is other"),
         (
             lambda host: setattr(host, "file", host.file.rename(host.file.with_name("t.toml"))),

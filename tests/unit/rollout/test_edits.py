@@ -2,9 +2,10 @@
 
 import pytest
 
+from kvtierd.node.history.entries import UNREADABLE
 from kvtierd.plan.model import NodePlan
 from kvtierd.rollout.edits import find_edit, guarded_settings, is_edit_to_blame
-from kvtierd.rollout.revision import UNREADABLE, Contents, change_between, hashed_options, planned_revision
+from kvtierd.rollout.revision import Contents, change_between, hashed_options, planned_revision
 from kvtierd.settings import Settings
 from kvtierd.settings.difference import setting_values
 from tests.support.node_lab import unit_spec

@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from kvtierd.base.migrations import migrate_hidden_values
 from kvtierd.cluster.peers.facts import Attempt
 from kvtierd.rollout import halts, revision_reader
 from kvtierd.rollout.records import UnitRolloutRecord, attempt_with
@@ -96,7 +97,8 @@ def reopen(record, *unknown_fields):
     def drop_fields(table):
         return {name: value for name, value in table.items() if name not in unknown_fields}
 
-    return UnitRolloutRecord.model_validate(json.loads(record.model_dump_json(), object_hook=drop_fields))
+    stored = {"engines": {UNIT: json.loads(record.model_dump_json(), object_hook=drop_fields)}}
+    return UnitRolloutRecord.model_validate(migrate_hidden_values(stored)["engines"][UNIT])
 
 
 def fail_before_upgrade(record, _revision):

@@ -1,15 +1,17 @@
-"""Finds and reads a node's history of good settings without its daemon, whether or not its settings are valid."""
+"""Finds and reads a node's history without its daemon, whether or not its settings are valid."""
 
 import os
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
+from typing import Any
 
 from kvtierd.base.openat import strict_opener
 from kvtierd.base.state_file import StateFile
-from kvtierd.base.state_formats import GOOD_SETTINGS
+from kvtierd.base.state_formats import HISTORY
 from kvtierd.errors import SettingsError, StateError
+from kvtierd.node.history.entries import SettingsHistory
+from kvtierd.node.history.migration import add_earlier_files
 from kvtierd.node.planning.inputs import DEFAULT_SETTINGS
-from kvtierd.rollout.good_settings import SettingsHistory
 from kvtierd.settings import PathsSettings, Settings, check_settings
 from kvtierd.settings.runtime_dir import find_directory
 
@@ -57,12 +59,19 @@ def is_history_of(history: SettingsHistory, main_file: Path) -> bool:
     return (recorded.parent.resolve(), recorded.name) == (main_file.parent.resolve(), main_file.name)
 
 
-def read_settings_history(path: Path) -> SettingsHistory:
-    """Returns the settings history in the file; an empty history if the file is missing.
+def read_history(state_dir: Path, main_file: Path) -> SettingsHistory:
+    """Returns the entries in this state directory, also if no daemon of this release has run there yet.
 
     Settings name the commands that units run, so a file that somebody else can have written raises ``SettingsError``. A
     damaged file raises ``StateError``.
     """
+    file = StateFile(state_dir / HISTORY.name, HISTORY)
+    history = _read_private_file(file, lambda parts: SettingsHistory.from_stored(parts.get("settings", {})))
+    return history or add_earlier_files(SettingsHistory(), state_dir, main_file, _read_private_file)[0]
+
+
+def _read_private_file[T](file: StateFile, parse: Callable[[dict[str, Any]], T]) -> T | None:
+    path = file.path
     refusal = SettingsError(
         f"{path} is not a private file of this user; nothing was changed",
         hint="run this as the user that kvtierd runs as, usually root; the file must have mode 0600",
@@ -74,10 +83,9 @@ def read_settings_history(path: Path) -> SettingsHistory:
             if status.st_uid != os.geteuid() or status.st_mode & 0o022:
                 raise refusal
             # Through the descriptor, since the path may have been replaced after the check.
-            checked = StateFile(f"/proc/self/fd/{stream.fileno()}", GOOD_SETTINGS)
-            return checked.read(SettingsHistory.from_stored) or SettingsHistory()
+            return StateFile(f"/proc/self/fd/{stream.fileno()}", file.kind).read(parse)
     except FileNotFoundError:
-        return SettingsHistory()
+        return None
     except OSError as error:
         refusal.why = error.strerror or ""
         raise refusal from None
