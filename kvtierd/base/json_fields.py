@@ -21,7 +21,7 @@ type Passes[T] = Generator[None, None, T]
 MAX_MEMBERS: Final = 10_000
 REPLACED_BYTES: Final = 4 * 1024**2  # in one pass
 MAX_SMALL_BYTES: Final = 65_536
-_BEFORE_VALUE: Final = re.compile(rb'\s*+[{,]\s*+(?P<name>"(?>(?:[^"\\]++|\\.)*)")\s*+:\s*+')
+_BEFORE_VALUE: Final = re.compile(rb'\s*+[{,]\s*+(?P<name>"(?:[^"\\]++|\\.)*+")\s*+:\s*+')
 # What Python's parser takes and msgspec refuses, and for each a text of the same length that it takes.
 _EXTENSIONS: Final = (
     (b"NaN", b"100"),

@@ -25,7 +25,7 @@ BILLING_SEARCH_BYTES: Final = 32_768  # a list of messages has the line so near 
 MAX_MESSAGES: Final = 200_000  # in a longer list, the billing line stays
 
 # Claude Code begins its system prompt with this line, and changes it with each request.
-_BILLING_TEXT: Final = BILLING_MARK + rb':(?>(?: *+[\w.-]++=[^;"\\ ]*+;?+){1,64}) *+(?>(?:\\[rn]){0,64})'
+_BILLING_TEXT: Final = BILLING_MARK + rb':(?: *+[\w.-]++=[^;"\\ ]*+;?+){1,64}+ *+(?:\\[rn]){0,64}+'
 _TEXT_TYPE: Final = rb'"type"\s*:\s*"\w*text"'
 _BILLING_BLOCK: Final = re.compile(
     rb'\{\s*(?:%b\s*,\s*)?"text"\s*:\s*"%b"\s*(?:,\s*%b\s*)?\}\s*,\s*'

@@ -11,8 +11,8 @@ BLANKS: Final = " \t\n\r"
 TRUE_VALUES: Final = frozenset({"1", "yes", "y", "true", "t", "on"})
 VARIABLE_NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 # Quotes count only at the start of a value. After any other character they are text.
-_QUOTED: Final = re.compile(r"""'([^']*+)'[ \t]*+|"((?>(?:[^"\\]++|\\.)*))"[ \t]*+""", re.DOTALL)
-_UNQUOTED: Final = re.compile(r"(?>(?:[ \t]*+(?:[^ \t\n\\]++|\\.?))*)", re.DOTALL)
+_QUOTED: Final = re.compile(r"""'([^']*+)'[ \t]*+|"((?:[^"\\]++|\\.)*+)"[ \t]*+""", re.DOTALL)
+_UNQUOTED: Final = re.compile(r"(?:[ \t]*+(?:[^ \t\n\\]++|\\.?))*+", re.DOTALL)
 _ENTRY: Final = re.compile(
     r"[#;][^\n]*+"
     rf"|(?P<name>[^= \t\n][^=\n]*+|(?==))(?:=[ \t]*+(?P<quoted>(?:{_QUOTED.pattern})*)(?P<rest>{_UNQUOTED.pattern}))?",

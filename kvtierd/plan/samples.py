@@ -11,10 +11,10 @@ from typing import Final, NamedTuple
 
 # What follows a sample's name: labels (a quoted value may hold braces and escapes), the value, perhaps a time stamp.
 _AFTER_NAME: Final = re.compile(
-    r'(?:\{(?P<labels>(?>(?:[^"}\n]++|"(?>(?:[^"\\\n]++|\\.)*)")*))\})?'
+    r'(?:\{(?P<labels>(?:[^"}\n]++|"(?:[^"\\\n]++|\\.)*+")*+)\})?'
     r"[ \t]+(?P<value>[^\s]+)(?:[ \t]+-?\d+)?[ \t]*\r?(?:\n|\Z)"
 )
-_LABEL: Final = re.compile(r'(?:^|,)\s*(\w+)\s*=\s*"((?>(?:[^"\\]++|\\.)*))"')
+_LABEL: Final = re.compile(r'(?:^|,)\s*(\w+)\s*=\s*"((?:[^"\\]++|\\.)*+)"')
 _MAX_CACHED_LABELS_CHARS: Final = 512
 _ESCAPE: Final = re.compile(r"\\(.)")
 

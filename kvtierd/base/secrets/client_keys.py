@@ -18,7 +18,7 @@ _NAME = r"\w[\w .@/-]{0,63}?"
 _LINE = re.compile(rf"(?:(?P<name>{_NAME})\s*(?P<separator>:\s*|\s+))?(?P<key>[^\s:]+)")
 _COMMENT = re.compile(r"(?:^| )#.*")
 _OPTION = re.compile(r"batch|cache=\w[\w.@/-]{0,63}|models=[^,]+(?:,[^,]+)*")
-_WORD = re.compile(r"[a-z]*+(?>(?:[A-Z]++[a-z]{3,}+)*)[A-Z]*+\d{0,4}|k8s")
+_WORD = re.compile(r"[a-z]*+(?:[A-Z]++[a-z]{3,}+)*+[A-Z]*+\d{0,4}|k8s")
 _BASE64_WITH_PADDING = re.compile(r"[A-Za-z0-9+/]+={1,2}")
 _UNSPEAKABLE = re.compile(r"[b-df-hj-np-tv-xz]{6}|[aeiou]{4}", re.IGNORECASE)
 

@@ -26,7 +26,7 @@ _ORIGIN: Final = r"(?:[a-z][a-z0-9]*://)?(?:[\w.*-]+|\[[\da-f:]+\])(?::\d{1,5})?
 
 _HARMLESS_FORM: Final = re.compile(
     rf"""
-    | {_SMALL_NUMBER} | \d{{1,5}}(?>(?:[-,:]\d{{1,5}})*)  # also cards, CPUs and ports: 0-23,96-119
+    | {_SMALL_NUMBER} | \d{{1,5}}(?:[-,:]\d{{1,5}})*+  # also cards, CPUs and ports: 0-23,96-119
     | (?i:true|false|yes|no|on|off|none|null|auto|all|default|enabled?|disabled?|host|unlimited
         |debug|info|warn|warning|error)
     | {_STANDARD_DIRECTORY}{_PATH}
@@ -56,13 +56,13 @@ _FORM_BY_NAME: Final = (
     (  # files, search paths and mounts
         r"""paths? | pythonpath | dir | tmpdir | directory | folder | home | root | cache | file | keyfile
           | certfile | config | ld-preload | python | prefix | mounts | volume | devices | tmpfs | ^v""",
-        rf"(?:{_PATH}|\$\{{?[A-Z_]+\}}?(?:{_PATH})?)(?>(?::(?:{_PATH}|\$\{{?[A-Z_]+\}}?|r[owm]{{1,2}}))*)",
+        rf"(?:{_PATH}|\$\{{?[A-Z_]+\}}?(?:{_PATH})?)(?::(?:{_PATH}|\$\{{?[A-Z_]+\}}?|r[owm]{{1,2}}))*+",
     ),
     (  # addresses without a user, path or query
         r"proxy | urls? | endpoints? | media-domains",
-        rf"(?=.*[.:]|localhost){_ORIGIN}(?>(?:,[ ]?{_ORIGIN})*)",
+        rf"(?=.*[.:]|localhost){_ORIGIN}(?:,[ ]?{_ORIGIN})*+",
     ),
-    (r"log-for-endpoints", rf"{_PATH}(?>(?:,{_PATH})*)"),  # vLLM's routes
+    (r"log-for-endpoints", rf"{_PATH}(?:,{_PATH})*+"),  # vLLM's routes
     (r"host | addr | address", rf"(?=.*[.:]|localhost){_ORIGIN}"),
 )
 _NAMED_FORMS: Final = [

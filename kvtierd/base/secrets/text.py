@@ -15,7 +15,7 @@ from kvtierd.base.secrets.rules import has_multiword_value, is_no_secret, is_sec
 OPTION: Final = r"""(?:--[A-Za-z]|-[A-Za-z][a-z-]*+\d{0,3}+(?![^\s=.:"'\\]))"""
 """How an option begins: ``--port``, ``-tp``, ``-O3``. A secret may begin with a dash too: ``-xK9q`` is no option."""
 # A string on one line, with its quotes and escapes: "a\"b" or 'ab'.
-_STRING: Final = r"""(?:"(?>(?:[^"\\\n]|\\.)*)"|'(?>(?:[^'\\\n]|\\.)*)')"""
+_STRING: Final = r"""(?:"(?:[^"\\\n]|\\.)*+"|'(?:[^'\\\n]|\\.)*+')"""
 # Any name, and what separates it from its value. The groups tell where the value ends:
 #   first  the name begins its line; may be empty     export NAME=value
 #   outer  a quote that opens before the name         "NAME=value"
@@ -27,7 +27,7 @@ _NAMED: Final = re.compile(  # NAME=, NAME: , "NAME": , --name= , --name , "--na
     rf"""(?P<first>^[ \t]*+(?:(?:-|\#+|export)[ \t]++)?)?  # what may stand before it at the beginning of its line
     (?P<outer>(?<!\\)\\{{0,3}}+["'])?  # opened just before it: "NAME=VALUE"
     (?<![\w.-])(?<!/etc/)(?P<dash>--?)?(?P<name>[A-Za-z_][\w.-]*+)
-    (?(dash)(?:=|(?:(?P<item>\\*+["']\s*+,\s*+(?=\\*+["']))|(?>(?:[ \t]|\\\r?\n)+))(?!\\*+["']?{OPTION}))
+    (?(dash)(?:=|(?:(?P<item>\\*+["']\s*+,\s*+(?=\\*+["']))|(?:[ \t]|\\\r?\n)++)(?!\\*+["']?{OPTION}))
     |(?P<shut>\\*+["'])?[ \t]*+(?:=[=>]?|:(?!//|:))[ \t]*+)""",
     re.MULTILINE | re.VERBOSE,
 )
@@ -35,21 +35,21 @@ _NAMED: Final = re.compile(  # NAME=, NAME: , "NAME": , --name= , --name , "--na
 # The YAML lines below "name:" or "name: |" that are indented further or begin with "- ". Both %d are the
 # indentation of the name. The group "before" is the line break and indentation that stay in front of the mask.
 _BLOCK: Final = (
-    r"""(?:[|>][-+\d]*)?[ \t\r]*(?P<before>\n[ \t]{%d}(?:-?[ \t])[ \t]*).*(?>(?:\n[ \t]{%d}(?:-?[ \t]).*)*)"""
+    r"""(?:[|>][-+\d]*)?[ \t\r]*(?P<before>\n[ \t]{%d}(?:-?[ \t])[ \t]*).*(?:\n[ \t]{%d}(?:-?[ \t]).*)*+"""
 )
 # A list without nested ones: ["a", "b"], (a, b) or {a}.
 _LIST: Final = re.compile(
-    rf"""[\[({{](?>(?:\s|\#.*)*)  # over several lines, with comments, as TOML has it
-    (?>(?:(?>(?:{_STRING}|\\.|[^\s,\[\](){{}}"'\\])+)[ \t]*+(?>(?:,(?>(?:\s|\#.*)*))?))*)
+    rf"""[\[({{](?:\s|\#.*)*+  # over several lines, with comments, as TOML has it
+    (?:(?:{_STRING}|\\.|[^\s,\[\](){{}}"'\\])++[ \t]*+(?:,(?:\s|\#.*)*+)?+)*+
     \s*+[\])}}](?=,?(?:[\s;)\]}}"']|\Z))""",
     re.VERBOSE,
 )
 # An opening quote: single, double or triple, perhaps escaped.
 _QUOTE: Final = re.compile(r"""\\*+(?:"{3}|'{3}|["'])""")
 # What follows a closing quote without a space, which a shell takes as part of the same word.
-_GLUED: Final = re.compile(rf"""(?>(?:{_STRING}|\\'|[^\s,;:)\]}}"'&|<>\\])*)""")  # 'it'"'"'s'
+_GLUED: Final = re.compile(rf"""(?:{_STRING}|\\'|[^\s,;:)\]}}"'&|<>\\])*+""")  # 'it'"'"'s'
 # Values without quotes; each example yields abc. This one ends at a space or a closing quote: "use token=abc", ...
-_BARE: Final = re.compile(r"""(?>(?:(?!\\{0,3}["'](?:[\s,;)\]}]|\Z))\S)*)""")
+_BARE: Final = re.compile(r"""(?:(?!\\{0,3}["'](?:[\s,;)\]}]|\Z))\S)*+""")
 # TOKEN=abc at the start of a line, where only a space ends it
 _BARE_FIRST: Final = re.compile(r"\S*+")
 # {"token": abc}
@@ -65,7 +65,7 @@ _COMMA: Final = re.compile(
     re.VERBOSE,
 )
 # Separators before a further value, as in --api-key a b; not before an option or a shell's &&, | or >.
-_BLANKS: Final = re.compile(rf"(?>(?:[ \t,;]|\\\r?\n)+)(?=\S)(?!{OPTION}|(?:&&|\|\|?|\d?>>?|<|\\)(?:\s|\Z))")
+_BLANKS: Final = re.compile(rf"(?:[ \t,;]|\\\r?\n)++(?=\S)(?!{OPTION}|(?:&&|\|\|?|\d?>>?|<|\\)(?:\s|\Z))")
 
 
 class _Span(NamedTuple):
@@ -161,7 +161,7 @@ def _find_value_span(text: str, named: re.Match[str], at: int) -> _Span:
 def _pattern_up_to_quote(quote: str, or_else: str = "") -> re.Pattern[str]:
     """Returns a pattern that matches up to this quote or ``or_else``, or to the line's end if both are missing."""
     flags = re.DOTALL if quote in {3 * "'", 3 * '"'} else re.NOFLAG
-    return re.compile(rf"(?>(?:(?!{re.escape(quote)}{or_else})\\?.)*)", flags)
+    return re.compile(rf"(?:(?!{re.escape(quote)}{or_else})\\?.)*+", flags)
 
 
 def _match_end(pattern: re.Pattern[str], text: str, at: int) -> int:

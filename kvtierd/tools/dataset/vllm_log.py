@@ -22,7 +22,7 @@ _MAX_PENDING: Final = 64  # prompts that wait for their second line, while other
 _MIN_LOG_LINES: Final = 20  # fewer may be a greeting above a dataset
 _REQUEST: Final = re.compile(r"Received\srequest\s(?P<received>\S+):\s|Request\s(?P<details>\S+)\sdetails:\s")
 # A Python string literal, as in: prompt: 'Hello', params: ...
-_PROMPT: Final = re.compile(r"""\bprompt: ('(?>(?:[^'\\]++|\\.)*)'|"(?>(?:[^"\\]++|\\.)*)")[,.]""")
+_PROMPT: Final = re.compile(r"""\bprompt: ('(?:[^'\\]++|\\.)*+'|"(?:[^"\\]++|\\.)*+")[,.]""")
 _TOKEN_IDS: Final = re.compile(r"prompt[_ ]token[_ ]ids: (\[\d[\d, ]*\])")
 _MAX_TOKENS: Final = re.compile(r"\bmax_tokens=(\d{1,9})")
 # "INFO 07-01 15:19:55", also with colour codes between the level and the date.

@@ -51,7 +51,7 @@ _BOOLEAN_KEYS: Final = frozenset({"privileged", "read_only", "init", "tty"})
 # $$, $NAME, ${NAME:-default} with one level of braces in the default, or any other "${".
 _VARIABLE: Final = re.compile(
     r"\$(?:\$|(?P<bare_name>[A-Za-z_]\w*)"
-    r"|\{(?P<name>\w++)(?:(?P<operator>:?[-?+])(?P<operand>(?>(?:[^{}]++|\{[^{}]*+\})*)))?\}"
+    r"|\{(?P<name>\w++)(?:(?P<operator>:?[-?+])(?P<operand>(?:[^{}]++|\{[^{}]*+\})*+))?\}"
     r"|\{[^}]*\}?)"
 )
 

@@ -13,7 +13,7 @@ from kvtierd.tools.shell.budget import ExpansionBudget
 
 _STEPS_PER_VALUE: Final = 20  # each word goes through several readers after this one
 _PART: Final = re.compile(
-    r"""'((?>(?:[^'\\]++|\\.)*))'|"((?>(?:[^"\\]++|\\.)*))"|((?>(?:[^ \t\n\r'"\\]++|\\.)+))""", re.DOTALL
+    r"""'((?:[^'\\]++|\\.)*+)'|"((?:[^"\\]++|\\.)*+)"|((?:[^ \t\n\r'"\\]++|\\.)++)""", re.DOTALL
 )
 _WORD: Final = re.compile(rf"""(?:{_PART.pattern})+|(?P<unclosed>['"\\])""", re.DOTALL)
 _ESCAPE: Final = re.compile(

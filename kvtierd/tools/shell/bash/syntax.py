@@ -13,7 +13,7 @@ from kvtierd.tools.shell.budget import STEPS_PER_COMMAND, ExpansionBudget
 DECLARATION_BUILTINS: Final = frozenset({"export", "local", "declare", "readonly", "typeset"})
 _WORD_ENDS: Final = r"(?![^ \t\n;&|<>()])"
 # Blanks, continued lines, comments and Markdown's fences.
-_BLANKS: Final = re.compile(r"(?>(?:[ \t]+|\\\n|#[^\n]*|(?<![^\n])```\w*(?![^\n]))*)")
+_BLANKS: Final = re.compile(r"(?:[ \t]+|\\\n|#[^\n]*|(?<![^\n])```\w*(?![^\n]))*+")
 _OPENING: Final = re.compile(rf"(?:if|case|for|select|while|until|\{{|\[\[){_WORD_ENDS}|\(")
 _CLOSING: Final = re.compile(rf"(?:then|elif|else|fi|esac|do|done|\}}){_WORD_ENDS}|\)|;;&?|;&")
 _CASE_ENDING: Final = re.compile(r";;&?|;&")

@@ -26,8 +26,8 @@ _IN_QUOTES: Final = re.compile(r"[^\"\\$`]+")
 _IN_BRACES: Final = re.compile(r"[^}'\"\\$`~]+")
 _IN_ARITHMETIC: Final = re.compile(r"[^()$`]+|[()]")
 _SINGLE_QUOTED: Final = re.compile(r"'([^']*)'")
-_BACKTICKS: Final = re.compile(r"`(?>(?:[^`\\]++|\\.)*)`", re.DOTALL)
-_C_STRING: Final = re.compile(r"\$'((?>(?:[^'\\]++|\\.)*))'", re.DOTALL)
+_BACKTICKS: Final = re.compile(r"`(?:[^`\\]++|\\.)*+`", re.DOTALL)
+_C_STRING: Final = re.compile(r"\$'((?:[^'\\]++|\\.)*+)'", re.DOTALL)
 _BARE_VARIABLE: Final = re.compile(r"\$([A-Za-z_]\w*|[\d@*#?$!-])", re.ASCII)
 _BRACED_VARIABLE: Final = re.compile(
     r"(?P<length>#)?(?P<name>[A-Za-z_]\w*|\d{1,4}|[@*#])"
