@@ -69,7 +69,7 @@ install_all() {
     # This needs no mirror: the lock has the tools that build them.
     packaging/step.sh "Installing kvtierd and its plugins" "$tools/bin/uv" pip install --python "$venv/bin/python" \
         --no-deps --no-build-isolation --editable=. "${plugins[@]/#/--editable=}"
-    "$venv/bin/python" -I -m kvtierd.memcache.install
+    "$venv/bin/python" -I -m kvtierd.memcache.install --if-needed
     wait "$compiler"
     rm -f "$venv/.unfinished"
     touch "$venv/.ready"

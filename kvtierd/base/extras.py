@@ -38,7 +38,7 @@ def install_hint(*extras: str, plugin: str = "") -> str:
     if is_packaged():
         if extras == ("stacks",):  # py-spy is in no package
             return pip_command(*_requirements_of_extras(extras))
-        return _package_hint(plugin)
+        return package_hint(f"plugin-{plugin}" if plugin else "")
     origin = json.loads(_read_metadata_file("direct_url.json") or "{}")  # PEP 610
     url = origin.get("url", "")
     parts = urlsplit(url)
@@ -94,21 +94,20 @@ def _plugin_directory(plugin: str) -> str:
     return f"plugins/kvtierd-{plugin}"
 
 
-def _package_hint(plugin: str) -> str:
-    """Returns the apt or dnf command that installs the needed packages, as packaging/build.py names the files."""
+def package_hint(part: str, verb: str = "install") -> str:
+    """Returns the apt or dnf command for kvtierd and its package ``kvtierd-PART``, as packaging/build.py names the files."""
     import platform
 
     machine = platform.machine()
     arch_by_package = {"kvtierd": machine}
-    if plugin:
-        # The reference engine's package was released with the architecture in its name, and keeps it.
-        arch_by_package[f"kvtierd-plugin-{plugin}"] = machine if plugin == "refengine" else "noarch"
+    if part:
+        arch_by_package[f"kvtierd-{part}"] = machine if part in {"memcache", "plugin-refengine"} else "noarch"
     packages = arch_by_package.items()
     if Path("/var/lib/dpkg/info/kvtierd.list").exists():
         debian = {"x86_64": "amd64", "aarch64": "arm64", "noarch": "all"}
-        command = ["apt install", *(f"./{name}_*_{debian[arch]}.deb" for name, arch in packages)]
+        command = [f"apt {verb}", *(f"./{name}_*_{debian[arch]}.deb" for name, arch in packages)]
     else:
-        command = ["dnf install", *(f"./{name}-[0-9]*.{arch}.rpm" for name, arch in packages)]
+        command = [f"dnf {verb}", *(f"./{name}-[0-9]*.{arch}.rpm" for name, arch in packages)]
     return f"in the directory of the full packages (dist): {' '.join(command)}"
 
 

@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from kvtierd.base.extras import is_packaged
+from kvtierd.base.extras import is_packaged, package_hint
 
 PYTHON_VERSION: Final = "3.13"  # the newest for which MemCache has wheels
 DIRECTORY_NAME: Final = "memcache"  # in kvtierd's environment
@@ -24,9 +24,8 @@ def is_own_python(program: str) -> bool:
     return program in {sys.executable, PYTHON}
 
 
-def install_command() -> str:
-    """Returns the shell command that makes or mends MemCache's environment."""
+def install_hint() -> str:
+    """Returns the advice by which MemCache's environment is made or mended."""
     if is_packaged():
-        is_debian = Path("/var/lib/dpkg/info/kvtierd.list").exists()
-        return f"{'apt' if is_debian else 'dnf'} reinstall kvtierd-memcache"
-    return shlex.join([sys.executable, "-P", "-m", "kvtierd.memcache.install"])
+        return package_hint("memcache", "reinstall" if HOME.exists() else "install")
+    return f"run: {shlex.join([sys.executable, '-P', '-m', 'kvtierd.memcache.install'])}"

@@ -1,6 +1,7 @@
 """Makes MemCache's environment for a kvtierd that pip, uv or ``make setup`` has installed. The packages bring theirs.
 
-As a program, ``python -m kvtierd.memcache.install``, it makes the environment anew.
+As a program, ``python -m kvtierd.memcache.install``, it makes the environment anew; with ``--if-needed``, only if that
+is missing or out of date.
 """
 
 import fcntl
@@ -14,7 +15,7 @@ from pathlib import Path
 from kvtierd import quantities
 from kvtierd.base import installer
 from kvtierd.base.extras import is_packaged
-from kvtierd.base.memcache_home import HOME, PYTHON, PYTHON_VERSION, SITE_PACKAGES, install_command
+from kvtierd.base.memcache_home import HOME, PYTHON, PYTHON_VERSION, SITE_PACKAGES, install_hint
 from kvtierd.errors import KvtierError
 
 LOCK = Path(__file__).with_name("requirements.lock")
@@ -40,7 +41,7 @@ def ensure_environment(say: Callable[[str], None], *, anew: bool = False) -> Non
         raise KvtierError(
             f"cannot make MemCache's environment in {HOME}",
             why=str(error),
-            hint=f"as the owner of {HOME.parent}, run: {install_command()}",
+            hint=f"as the owner of {HOME.parent}, {install_hint()}",
             code="memcache.install",
         ) from None
     except installer.InstallError as error:
@@ -101,7 +102,7 @@ def _make_environment(say: Callable[[str], None]) -> None:
 
 def main() -> None:
     try:
-        ensure_environment(print, anew=True)
+        ensure_environment(print, anew="--if-needed" not in sys.argv[1:])
     except KvtierError as error:
         sys.exit(f"{error.stable_code}: {error}")
 

@@ -34,10 +34,11 @@ def stage_memcache(root: Path, version: str, arch: str, cache: Path) -> None:
 def stage_reference_engine(root: Path, own_wheel: Path, arch: str, cache: Path) -> None:
     """Stages the engine with its libraries, in a directory of their own: another MemCache may bring the same."""
     directory = "refengine"
-    module = "kvtierd/quantities.py"
-    target = root / MEMCACHE.site / directory / module
-    target.parent.mkdir(parents=True)
-    shutil.copyfile(find_reference_engine_files()[module], target)
+    for module, source in find_reference_engine_files().items():
+        if source.is_file():  # the engine's own package comes from its wheel
+            target = root / MEMCACHE.site / directory / module
+            target.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(source, target)
     entries = closure.read_lock(LOCK)
     libraries = {name: entry for name, entry in entries.items() if name not in DISTRIBUTIONS}
     files = [*wheels.download(libraries, MEMCACHE.x_y, arch, cache), own_wheel]

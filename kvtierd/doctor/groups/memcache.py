@@ -101,7 +101,7 @@ def _check_install(context: CheckContext, install: MemcacheInstall) -> Outcome:
     if cache.split(".")[:2] == fabric.split(".")[:2]:
         return ok(detail)
     if install.python == memcache_home.PYTHON:  # it has no pip
-        return warn(detail, memcache_home.install_command())
+        return warn(detail, memcache_home.install_hint())
     if install.python:
         return warn(detail, f"{install.python} -m pip install {format_pip_requirements(cache)}")
     return warn(detail, f"install MemFabric's run package {cache}")

@@ -232,7 +232,7 @@ def _own_environment_remedy(python: str) -> str:
     is_elsewhere = python != memcache_home.default_python()  # so the settings name kvtierd's interpreter
     if is_elsewhere:
         return f"MemCache has an environment of its own: write {memcache_home.PYTHON} instead"
-    return f"run: {memcache_home.install_command()}"
+    return memcache_home.install_hint()
 
 
 def _memfabric_home(home: str) -> str:
