@@ -170,7 +170,7 @@ class RevisionFollower:
                 files = await self._host.read_files()
             except ClusterError as error:
                 if error.stable_code == NOT_ALLOWED and self.runs(text) and not revision.content.links:
-                    return None  # somebody else brings its files, such as a playbook
+                    return None  # somebody else brings its files
                 raise
         is_forced = revision.drops_own_edits and not ledger.is_withdrawn and replaced is None
         has_text = _digest(text_of(files[0])) == _digest(text)
@@ -314,17 +314,20 @@ class RevisionFollower:
             ledger.record_written(*after, *(() if is_own else (_digest(text_of(old)),)))
             await self._save(is_needed=not goes_back)
             source = Source.WITHDRAWAL if goes_back else Source.REVISION
+            written = old
             try:
                 # The links first: a start keeps the old target while its weights_id is the old one, but not the reverse.
                 await switch_links(self._node.access.view, change.links.targets)
                 await self._replace_file(old, change.main, keeps_backup=is_own or not before)
+                written = change.main
                 reply = await self._apply(
                     retired_names, Origin(source, revision.number, change.links.relinked)
                 )
             except KvtierError:
-                in_force = self._node.history.settings.in_force
-                if (in_force.source, in_force.revision) != (source, revision.number):
-                    await self._put_back(change)
+                if not self.runs(text_of(change.main)):
+                    await self._replace_file(written, old, keeps_backup=False)
+                    await switch_links(self._node.access.view, change.links.earlier)
+                    self._node.plan_problem = None
                 raise
             if goes_back or revision.is_rollback:
                 self._node.restarts.mark_rollback()
@@ -347,13 +350,6 @@ class RevisionFollower:
             replaced_links=change.links.earlier,
         )
         node.history.settings = node.history.settings.with_replaced(replaced)
-
-    async def _put_back(self, change: CheckedChange) -> None:
-        """Undoes as much of a change that was not applied as has been written, so that the files do not lie."""
-        if not self.runs(text_of(change.main)) and await self._host.read_files() != change.files:
-            await self._replace_file(change.main, change.files[0], keeps_backup=False)
-            self._node.plan_problem = None
-        await switch_links(self._node.access.view, change.links.earlier)
 
     async def _save(self, *, is_needed: bool) -> None:
         """Saves the ledger. Raises ``StateError`` only if ``is_needed``: a full disk must not block the way back."""

@@ -15,12 +15,14 @@ from pathlib import Path
 import psutil
 import pytest
 
+from kvtierd.base.releases import PREVIOUS_RELEASE
 from tests.e2e.model_files import write_model
 from tests.gateway.ansible_lab import needs_ansible
 from tests.gateway.recipe_lab import ENGINE, PAGE, Hosts, blocks
 from tests.support.gateway_clients import Load, ask, errors, reference_texts
 from tests.support.gateway_lab import relay_process
 from tests.support.nodes import from_toml, merge
+from tests.support.releases import CHECKOUT, RELEASES
 from tests.support.waiting import wait_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(600)]
@@ -302,6 +304,19 @@ def a_crash_brings_no_other_weights_under_the_same_id(lab, _no_request_fails):
     assert all_answer(lab, old)
 
 
+def a_copy_of_the_last_releases_playbooks_still_switches_a_link(lab, _no_request_fails):
+    old = texts(lab)
+    lab.type(
+        f"ca$ git -C {CHECKOUT} archive --prefix old/ {RELEASES[PREVIOUS_RELEASE]}:examples/ansible | tar -x"
+    )
+    playbook = "ca$ ansible-playbook -i inventory.ini -e kvtierd_window=0"
+    with both_versions_answer(lab) as new:
+        lab.type(f"{playbook} old/rollout.yml -e '{{kvtierd_weights: {{/data/weights/qwen3: qwen3-v2}}}}'")
+        assert all_answer(lab, new)
+        lab.type(f"{playbook} old/rollback.yml")
+    assert all_answer(lab, old)
+
+
 def change_a_shared_setting(lab, no_request_fails):
     """As docs/cluster.md#change-other-values says."""
     lab.patch(lab.copy, " [pool]\n+evict_high = 85\n")
@@ -478,6 +493,7 @@ RECIPES_BY_PLACEMENT = {
         truncated_weights_stop_at_the_first_host,
         change_weights,
         switch_a_link_and_take_it_back,
+        a_copy_of_the_last_releases_playbooks_still_switches_a_link,
         switch_a_link_with_its_weights_id,
         a_crash_brings_no_other_weights_under_the_same_id,
         change_an_image,

@@ -10,7 +10,7 @@ from kvtierd.base.state_file import StateFile
 from kvtierd.base.state_formats import HISTORY
 from kvtierd.errors import SettingsError, StateError
 from kvtierd.node.history.entries import SettingsHistory
-from kvtierd.node.history.migration import add_earlier_files
+from kvtierd.node.history.migration import EARLIER_FILES, add_earlier_files
 from kvtierd.node.planning.inputs import DEFAULT_SETTINGS
 from kvtierd.settings import PathsSettings, Settings, check_settings
 from kvtierd.settings.runtime_dir import find_directory
@@ -67,7 +67,10 @@ def read_history(state_dir: Path, main_file: Path) -> SettingsHistory:
     """
     file = StateFile(state_dir / HISTORY.name, HISTORY)
     history = _read_private_file(file, lambda parts: SettingsHistory.from_stored(parts.get("settings", {})))
-    return history or add_earlier_files(SettingsHistory(), state_dir, main_file, _read_private_file)[0]
+    history = history or SettingsHistory()
+    if any(os.path.lexists(state_dir / kind.name) for kind in EARLIER_FILES):
+        history, _ = add_earlier_files(history, state_dir, main_file, _read_private_file)
+    return history
 
 
 def _read_private_file[T](file: StateFile, parse: Callable[[dict[str, Any]], T]) -> T | None:
