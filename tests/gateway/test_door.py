@@ -80,7 +80,7 @@ def test_only_listed_gateways_pass_and_only_while_they_are_listed(make_hosts, tm
 
     hosts.door.roster.callers.clear()
     hosts.door.write_roster()
-    with contextlib.suppress(ConnectionResetError, ssl.SSLError):
+    with contextlib.suppress(ConnectionError, ssl.SSLError):
         assert admitted.sock.recv(1) == b""
     admitted.close()
     with pytest.raises((OSError, http.client.HTTPException)):
