@@ -54,10 +54,10 @@ lint: setup  ## ruff, mypy --strict, import contracts
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-check: setup  ## all that a user relies on, with one table at the end; STAGES="NAME ..." runs only those (root, about two hours)
+check: setup  ## all that a user relies on, with one table at the end; STAGES="NAME ..." runs only those (root, about three hours)
 	@$(BIN)/python -m tests.check $(STAGES)
 
-check-release: setup  ## the same, and every other kind of fault and real part once (root, about seven hours)
+check-release: setup  ## the same, and every other kind of fault and real part once (root, about nine hours)
 	@$(BIN)/python -m tests.check --level release $(STAGES)
 
 search: setup  ## fresh seeds, mutants, repeated rounds and endurance for MINUTES=30; SEED=S repeats a run, ONLY="NAME ..." chooses searches (root)
@@ -98,7 +98,7 @@ setup-ansible: setup  ## install the Ansible that runs the recipes into a cache
 clean:  ## remove .venv and caches
 	rm -rf $(VENV) .cache .mypy_cache .ruff_cache .pytest_cache
 
-##@ Parts of CI
+##@ Parts of the check
 
 test-fast: setup  ## the quick unit tests only
 	$(BIN)/pytest -n 2 --dist worksteal -m unit $(PYTEST_ARGS)

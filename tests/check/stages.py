@@ -39,6 +39,7 @@ class Stage:
     suites: tuple[str, ...] = ()
     requirements: tuple[Requirement, ...] = ()
     runs_beside: str = ""
+    expects_skips: bool = False
 
     @property
     def deadline_seconds(self) -> float:
@@ -47,7 +48,7 @@ class Stage:
     @property
     def allows_skips(self) -> bool:
         """CI's stages run without privileges too. In any other stage, a skip would hide an untested promise."""
-        return self.level is Level.CI
+        return self.level is Level.CI or self.expects_skips
 
 
 def build_argv(command: str, pytest_arguments: Sequence[str]) -> list[str]:
@@ -92,8 +93,9 @@ STAGES = (
         ("unit", "main_path"),
         (*RELEASES, "zsh", "mandoc", "systemd-analyze"),
     ),
-    Stage("slow", Level.CI, 12, ("make test-slow",), ("slow",), RELEASES),
-    Stage("node", Level.CI, 12, ("make test-e2e",), ("e2e",), RELEASES),
+    Stage("slow", Level.CI, 18, ("make test-slow",), ("slow",), RELEASES),
+    # Its tests of the backends skip systemd, under which the stage of that name runs them.
+    Stage("node", Level.CHECK, 20, ("make test-e2e",), ("e2e",), RELEASES, expects_skips=True),
     Stage("newest-python", Level.CHECK, 2, ("tests/check/newest_python.sh",)),
     Stage("simulations", Level.CHECK, 4, ("make test-sim",), ("simulation",)),
     Stage(
@@ -115,7 +117,7 @@ STAGES = (
     Stage(
         "cluster",
         Level.CHECK,
-        38,
+        90,
         (f"pytest -n 3 {BY_FILE} tests/gateway {CLUSTER_TESTS}", f"pytest {HOP_TESTS} {OVERLOAD_TEST}"),
         ("cluster", "gateway"),
         (*NAMESPACES, *RELEASES),

@@ -1,15 +1,12 @@
-"""The reference engine with vLLM's ``api-key``: one key or a list in its ``config`` file, required for /v1.
+"""A plugin for the reference engine with vLLM's ``api-key`` in its ``config`` file. ``keyed_server.py`` is the engine."""
 
-As a module it is the plugin, and as a program the engine.
-"""
-
-import sys
 from pathlib import Path
 
-from kvtierd_refengine import plugin, server
+from kvtierd_refengine import plugin
 
 from kvtierd import plugin_api
-from kvtierd.plan.engines.config_file import parse_option_file
+
+SERVER = Path(__file__).resolve().with_name("keyed_server.py")
 
 
 class KeyedDriver(plugin.RefengineDriver):
@@ -22,7 +19,7 @@ class KeyedDriver(plugin.RefengineDriver):
         args = dict(context.args)
         config = args.pop("config")
         launch = super().launch(context.model_copy(update={"args": args}))
-        argv = (launch.argv[0], __file__, "--config", config, *launch.argv[3:])
+        argv = (launch.argv[0], str(SERVER), "--config", config, *launch.argv[3:])
         return launch.model_copy(update={"argv": argv})
 
 
@@ -37,29 +34,3 @@ def install(directory):
     (metadata / "METADATA").write_text("Name: keyed\nVersion: 1\n")
     (metadata / "entry_points.txt").write_text("[kvtierd.plugins]\nkeyed = keyed_engine\n")
     (directory / "keyed_engine.py").symlink_to(__file__)
-
-
-def serve(config, argv):
-    from aiohttp import web
-
-    keys = parse_option_file(Path(config).read_text())["api-key"]
-    accepted = {f"Bearer {key}" for key in ([keys] if isinstance(keys, str) else keys)}
-
-    @web.middleware
-    async def require_key(request, handler):
-        if request.path.startswith("/v1") and request.headers.get("Authorization") not in accepted:
-            return web.json_response({"error": "Unauthorized"}, status=401)
-        return await handler(request)
-
-    make_runner = web.AppRunner
-
-    def make_keyed_runner(app, **options):
-        app.middlewares.insert(0, require_key)
-        return make_runner(app, **options)
-
-    web.AppRunner = make_keyed_runner
-    server.exit_now(server.main(argv))
-
-
-if __name__ == "__main__":
-    serve(sys.argv[2], sys.argv[3:])
