@@ -12,7 +12,7 @@ permissions:
 jobs:
   check:
     runs-on: ubuntu-24.04
-    timeout-minutes: 180
+    timeout-minutes: 300
     container:
       # The tests' guests are Debian 12 and run the host's interpreter. They need namespaces, and a /tmp that is no overlay.
       image: debian:12
