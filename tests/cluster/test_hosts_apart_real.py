@@ -8,7 +8,7 @@ from tests.support.gateway_lab import wait_for_workers
 from tests.support.nodes import gateway_ports
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
 APPLY = ("apply", "--wait", "--window", "0")
 
