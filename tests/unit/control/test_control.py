@@ -273,7 +273,7 @@ def test_the_deadline_covers_the_requested_wait(tmp_path):
 async def test_a_reload_finishes_after_its_caller_is_cancelled(tmp_path):
     finished = asyncio.Event()
 
-    async def reload(restart_changed):
+    async def reload(restart_changed, origin):
         caller.cancel()
         await asyncio.wait([caller])
         finished.set()
