@@ -48,15 +48,6 @@ def _without_extra_holders(pool: Content) -> Content:
     }
 
 
-def drop_outdated_settings(applied: Content, made_by: str) -> Content:
-    """Returns ``applied-settings.json`` without the settings in force, if the plan's release did not record them.
-
-    Those up to 0.3.0 did not, so the file is left over from before a downgrade. Up to 0.2.0, ``made_by`` is empty.
-    """
-    is_outdated = not made_by or made_by.startswith("kvtierd 0.3.")
-    return applied | {"in_force": None} if is_outdated else applied
-
-
 def migrate_inventory(inventory: Content, kind_by_name: Callable[[str], str]) -> Content:
     """Converts the output of ``kvtierctl inventory --json``.
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Protocol
 
-from kvtierd.base.migrations import drop_outdated_settings, migrate_changes, migrate_hidden_values
+from kvtierd.base.migrations import migrate_changes, migrate_hidden_values
 from kvtierd.base.state_file import StateFile, StateFormat, as_stored
 from kvtierd.base.state_formats import PLAN
 from kvtierd.node.history.entries import Entry, EntryOutcome, SettingsHistory, Source
@@ -45,10 +45,9 @@ def add_earlier_files(
 
     ``present`` has entries if the node has gone back to 0.7.0 since. The files are newer then.
     """
-    files = {kind: StateFile(state_dir / kind.name, kind) for kind in (*EARLIER_FILES, PLAN)}
+    files = {kind: StateFile(state_dir / kind.name, kind) for kind in EARLIER_FILES}
     history = read(files[GOOD_SETTINGS], _convert_good_settings) or SettingsHistory()
-    made_by = files[PLAN].load(lambda plan: str(plan.get("made_by", "")), None)
-    history = read(files[APPLIED_SETTINGS], functools.partial(_add_changes, history, made_by)) or history
+    history = read(files[APPLIED_SETTINGS], functools.partial(_add_changes, history)) or history
     history, revisions = read(files[REVISIONS], functools.partial(_add_replaced_files, history)) or (
         history,
         None,
@@ -57,6 +56,16 @@ def add_earlier_files(
     history = read(rollouts, functools.partial(_add_rollouts, history, settings_file)) or history
     parts = {"revisions": revisions, "units": read(files[CHANGES], as_stored)}
     return _join(present, history), {name: part for name, part in parts.items() if part is not None}
+
+
+def drop_outdated_values(history: SettingsHistory, state_dir: Path) -> SettingsHistory:
+    """Returns the history without the values in force, if the stored plan's release did not record them.
+
+    Those up to 0.3.0 did not, so the values are left over from before a downgrade. Up to 0.2.0, ``made_by`` is empty.
+    """
+    made_by = StateFile(state_dir / PLAN.name, PLAN).load(lambda plan: str(plan.get("made_by", "")), None)
+    is_outdated = made_by is not None and (not made_by or made_by.startswith("kvtierd 0.3."))
+    return history.with_in_force(snapshot=None) if is_outdated and history.in_force.snapshot else history
 
 
 def _convert_good_settings(stored: Content) -> SettingsHistory:
@@ -82,9 +91,8 @@ def _convert_good_settings(stored: Content) -> SettingsHistory:
     return _insert(history, len(entries), reloaded)
 
 
-def _add_changes(history: SettingsHistory, made_by: str | None, stored: Content) -> SettingsHistory:
+def _add_changes(history: SettingsHistory, stored: Content) -> SettingsHistory:
     """A change belongs to the entry that was recorded between it and the next. One without gets an entry without files."""
-    stored = stored if made_by is None else drop_outdated_settings(stored, made_by)
     changes = stored.get("changes", [])
     if not history.entries and (changes or stored.get("in_force")):
         history = _insert(history, 0, Entry(at_unix_seconds=0))  # the one in force

@@ -10,7 +10,7 @@ from kvtierd.base.state_formats import HISTORY
 from kvtierd.base.tasks import suppress_and_log
 from kvtierd.errors import StateError
 from kvtierd.node.history.entries import EntryOutcome, SettingsHistory
-from kvtierd.node.history.migration import EARLIER_FILES, add_earlier_files
+from kvtierd.node.history.migration import EARLIER_FILES, add_earlier_files, drop_outdated_values
 
 type Part = Literal["settings", "revisions", "units"]
 
@@ -41,6 +41,7 @@ class HistoryStore:
             self._parts = self._parts | parts
             with suppress_and_log("convert the history", StateError):  # the next round tries again
                 self.save()
+        self.settings = drop_outdated_values(self.settings, state_dir)
 
     def _read_earlier_file[T](self, file: StateFile, parse: Callable[[dict[str, Any]], T]) -> T | None:
         return self._earlier_files.get(file.kind, StateFile(file.path, file.kind, self._warn)).load(

@@ -64,7 +64,7 @@ def save_before_upgrade(node, made_by, text):
     save_plan(node.settings, node.plan)
     node.settings_file.write_text(text)
     upgraded = node_from_file(node.settings_file)
-    node.settings, node.applied = upgraded.settings, upgraded.applied
+    node.settings, node.history = upgraded.settings, upgraded.history
     os.utime(node.state_dir / "plan.json", (1, 1))
 
 
