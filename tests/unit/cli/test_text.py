@@ -79,6 +79,8 @@ class Texts(dict):
         self._text = text.encode("utf-8", "replace").decode()  # as gRPC takes it
         row = {"number": 1, "author": "a", "at_unix_seconds": 1, "changes": [self._text], "outcome": "taken"}
         self["history_json"] = json.dumps({"rows": [row]})
+        entry = {"id": 1, "at": 1, "source": "apply", "outcome": "good", "changes": [self._text]}
+        self["entries_json"] = json.dumps({"history": [entry]})
 
     def get(self, name, default=None):
         return super().get(name, self._text)
