@@ -5,7 +5,7 @@ import contextlib
 import dataclasses
 from collections.abc import Callable, Container, Iterator, Mapping
 
-from kvtierd.base.clock import monotonic_seconds, unix_seconds
+from kvtierd.base.clock import monotonic_seconds
 from kvtierd.base.foreign import describe_exception
 from kvtierd.base.http import fetch_text
 from kvtierd.base.problems import Problem, ProblemKind
@@ -116,6 +116,7 @@ class GatewayMembership:
         self._drained: set[tuple[str, str]] = set()  # those of ``_withdrawn`` whose drain has ended
         self._drain_tasks: dict[tuple[str, str], asyncio.Task[None]] = {}  # by instance
         self._servers: object = None  # this node's gateway and door in the last round
+        self._started_seconds = monotonic_seconds()
         self._closed = False
         self._unusable: Problem | None = None  # why no gateway can serve a client
         self._usable_seconds = monotonic_seconds()
@@ -180,7 +181,7 @@ class GatewayMembership:
                 view,
                 self._planned_worker(plan, view),
                 before.get(view.id),
-                now_unix_seconds=unix_seconds(),
+                daemon_uptime_seconds=monotonic_seconds() - self._started_seconds,
                 draining=(view.id, view.instance) in self._withdrawn,
                 unfit="its hits are being proved" if view.id in self._held_back else self._unfit(view.id),
                 suspect=self._suspect(view.id),

@@ -154,7 +154,7 @@ def next_engine_entry(
     planned: Worker | str,
     before: EngineEntry | None,
     *,
-    now_unix_seconds: float,
+    daemon_uptime_seconds: float,
     draining: bool = False,
     unfit: str = "",
     suspect: str = "",
@@ -175,7 +175,7 @@ def next_engine_entry(
     if isinstance(worker, str):
         return EngineEntry(view.id, before.instance, reason=worker, is_headless=is_headless)
     why_unfit = unfit or ("it is being drained" if draining else "")
-    listing, reason = _next_listing(view, before, now_unix_seconds, unfit=why_unfit, suspect=suspect)
+    listing, reason = _next_listing(view, before, daemon_uptime_seconds, unfit=why_unfit, suspect=suspect)
     has_been_listed = before.worker is not None or listing == "in"
     return dataclasses.replace(
         before,
@@ -201,7 +201,7 @@ def _follow_plan(running: Worker, planned: Worker | str) -> Worker:
 
 
 def _next_listing(
-    view: UnitView, before: EngineEntry, now_unix_seconds: float, *, unfit: str, suspect: str
+    view: UnitView, before: EngineEntry, daemon_uptime_seconds: float, *, unfit: str, suspect: str
 ) -> tuple[Listing, str]:
     """Returns the listing for this run of an engine, and why that is not "in".
 
@@ -220,7 +220,8 @@ def _next_listing(
     if not was_listed:
         return "out", "it has not generated a token yet"
     # It is listed although it has not started under this daemon: it was adopted, and probably still serves.
-    if view.state is UnitState.STARTING and now_unix_seconds - view.since_unix_seconds > ADOPTED_SECONDS:
+    # The view dates an adopted run from its own start, which may be weeks ago.
+    if view.state is UnitState.STARTING and daemon_uptime_seconds > ADOPTED_SECONDS:
         return "fallback", "it has not generated a token since kvtierd started"
     return before.listing, before.reason
 

@@ -1,6 +1,7 @@
 """A node's engines, its restart queue and the worker file. The gateway's answers are mocked."""
 
 import json
+import time
 from unittest import mock
 
 import pytest
@@ -155,6 +156,16 @@ async def test_the_next_daemon_lists_adopted_engines_and_repairs_the_file(lab, t
     lab.new_daemon()
     lab.node.supervisor.show(A, "planned")
     await lab.reach(state, "in")
+
+
+async def test_an_old_engine_stays_listed_while_the_next_daemon_probes_it(lab):
+    await lab.gateway.close()
+    lab.new_daemon()
+    lab.node.supervisor.show(A, "starting")
+    lab.node.supervisor.change(A, since_unix_seconds=time.time() - 7 * 86400)
+    lab.gateway.run_round()
+    await lab.gateway.refresh()
+    assert lab.written() == ["a/1", "b/1"]
 
 
 async def test_without_a_gateway_nothing_is_written_or_delayed(tmp_path):

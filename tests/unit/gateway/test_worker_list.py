@@ -87,7 +87,7 @@ def test_any_history(seed):
             view(state, str(instances[name]), serving=serving),
             worker(name, id=f"{name}{instances[name]}", role=roles[name]),
             entries.get(name),
-            now_unix_seconds=1,
+            daemon_uptime_seconds=1,
             draining=event == "drain",
             unfit="it is hung" if event == "hung" else "",
         )
@@ -102,14 +102,14 @@ def test_any_history(seed):
 
 @pytest.mark.parametrize("planned", [worker("moved"), "its model has changed"])
 def test_a_new_plan_does_not_change_a_running_worker(planned):
-    assert next_engine_entry(view("ready", serving=True), planned, listed("a"), now_unix_seconds=0) == listed(
-        "a"
-    )
+    assert next_engine_entry(
+        view("ready", serving=True), planned, listed("a"), daemon_uptime_seconds=0
+    ) == listed("a")
 
 
 def test_an_adopted_engine_that_is_not_proven_in_time_is_only_a_fallback():
     entry = next_engine_entry(
-        view("starting"), worker("a"), listed("a"), now_unix_seconds=ADOPTED_SECONDS + 1
+        view("starting"), worker("a"), listed("a"), daemon_uptime_seconds=ADOPTED_SECONDS + 1
     )
     assert (ids(entry), ids(entry, listed("b"))) == (["a"], ["b"])
 
@@ -180,11 +180,12 @@ def test_an_engine_without_a_name_is_listed_only_where_its_name_is_safe():
 
 def test_an_engine_that_may_be_hung_is_only_a_fallback():
     entry = next_engine_entry(
-        view("ready", serving=True), worker("a"), listed("a"), now_unix_seconds=0, suspect="it stalls"
+        view("ready", serving=True), worker("a"), listed("a"), daemon_uptime_seconds=0, suspect="it stalls"
     )
     assert (entry.listing, entry.reason) == ("fallback", "it stalls")
     assert (
-        next_engine_entry(view("ready", serving=True), worker("a"), entry, now_unix_seconds=0).listing == "in"
+        next_engine_entry(view("ready", serving=True), worker("a"), entry, daemon_uptime_seconds=0).listing
+        == "in"
     )
 
 
@@ -226,6 +227,6 @@ def test_an_engine_that_the_gateway_has_lost_is_not_joining():
 def test_a_running_engine_is_offered_to_a_new_gateway_unless_the_plan_has_moved_it(running_url, listed_url):
     before = listed("a", url=running_url)
     entry = next_engine_entry(
-        view("ready", serving=True), worker("a", on_loopback=True), before, now_unix_seconds=0
+        view("ready", serving=True), worker("a", on_loopback=True), before, daemon_uptime_seconds=0
     )
     assert entry.worker.url == listed_url
