@@ -17,9 +17,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(900)]
 
 ENGINE = "kvtier-engine-ref"
 RESTART_ENDPOINT = "kvtierctl restart endpoint"
+# The pool cannot hold two prompts of the default length, so the engine would compute them again and again.
+VERIFY = "verify ref --yes --length 700"
 VERBS = (
     "status", "status --json", "why", "events", "logs ref", "policy show", "peers", "plugins", "version", "pause",
-    "resume", "reload", "apply", "verify ref --yes",
+    "resume", "reload", "apply", VERIFY,
 )  # fmt: skip
 
 
@@ -44,7 +46,7 @@ def test_an_upgrade_restarts_nothing_and_the_old_client_works(node):
     applied = json.loads(node.kvtierctl_of(node.python, "apply --json"))
     assert (applied["stale_units"], applied["cached_blocks"]) == ([], "kept")
     printed = {words: node.kvtierctl_of(node.old_python, words) for words in VERBS}
-    assert "emptied: from L3" in printed["verify ref --yes"]
+    assert "emptied: from L3" in printed[VERIFY]
     node.stop_daemon()  # the next daemon knows it too
     node.start_daemon()
     node.wait_ready()
@@ -61,7 +63,7 @@ def test_an_upgrade_restarts_nothing_and_the_old_client_works(node):
     form_changed = form_of(node.unit_pids()[ENGINE]) != old_form
     assert form_changed == new_form_announced
     assert not any(ENGINE in note for note in node.status().notes)
-    assert "emptied: from L3" in node.kvtierctl_of(node.python, "verify ref --yes")
+    assert "emptied: from L3" in node.kvtierctl_of(node.python, VERIFY)
     check_the_endpoints_restart(node)
 
 
@@ -77,7 +79,7 @@ def check_the_endpoints_restart(node):
         node.restart_engine()
         return ask(url, prompt).usage["kvtier"]["l3_tokens"] > 0
 
-    # verify has filled the pool, so the next start's proof of hits could evict the prompt.
+    # The proofs have filled the pool, so that of the next start could evict the prompt.
     node.kvtierctl_of(node.python, "purge --yes")
     ask(url, prompt)
     wait_until(is_served_from_the_pool, PATIENCE_SECONDS, "the prompt is stored")
