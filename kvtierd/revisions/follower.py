@@ -315,6 +315,7 @@ class RevisionFollower:
             await self._save(is_needed=not goes_back)
             source = Source.WITHDRAWAL if goes_back else Source.REVISION
             written = old
+            has_only_links = self.runs(text_of(change.main))
             try:
                 # The links first: a start keeps the old target while its weights_id is the old one, but not the reverse.
                 await switch_links(self._node.access.view, change.links.targets)
@@ -324,7 +325,7 @@ class RevisionFollower:
                     retired_names, Origin(source, revision.number, change.links.relinked)
                 )
             except KvtierError:
-                if not self.runs(text_of(change.main)):
+                if has_only_links or not self.runs(text_of(change.main)):
                     await self._replace_file(written, old, keeps_backup=False)
                     await switch_links(self._node.access.view, change.links.earlier)
                     self._node.plan_problem = None

@@ -226,9 +226,10 @@ def why_edit_is_left_out(record: UnitRolloutRecord, planned_settings_id: str) ->
 
 
 def why_link_is_left_out(good: Revision | None, new: Revision) -> str:
-    """Returns why a start that nobody has asked for keeps the old target of a link, or "".
+    """Returns why a start keeps the old target of a link, or "".
 
-    Under the same ``weights_id``, other weights would get the old ones' blocks.
+    Under the same ``weights_id``, other weights would get the old ones' blocks. On a shared mount, another host may
+    have switched the link, so an operator's restart does not say that they are equal.
     """
     if good is None or not good.weights.stated or good.weights.stated != new.weights.stated:
         return ""

@@ -102,7 +102,8 @@ class RevisionSelector:
         is_only_engine = spec.kind == "engine" and self._attempts.is_only_engine(spec.id)
         if is_only_engine:
             record.release_turn()
-        if is_only_engine and not self._refresh_edit_state(planned):  # so its start need not wait for a read
+        # Its start need not wait for a read, unless a link may have moved under its weights_id.
+        if is_only_engine and not self._refresh_edit_state(planned) and not planned.weights.stated:
             record.record_unread_start()
             self._attempts.record_start(spec.id)
             return spec
@@ -114,16 +115,19 @@ class RevisionSelector:
         shared_change = None if is_only_engine else change  # the turn and the halts are for this
         why_deferred = await self._negotiate_change(spec, shared_change) if shared_change else ""
         why_left_out = ""
+        moved_link = ""
         if spec.kind == "engine":
             self._edits.record_start(revision, change)
-            why_left_out = why_edit_is_left_out(record, settings_id(revision))
-            if record.applied != settings_id(revision):
-                why_left_out = why_left_out or why_link_is_left_out(record.good, revision)
+            if not self._is_forced_by_operator(spec.id):
+                moved_link = why_link_is_left_out(record.good, revision)
+            why_left_out = moved_link or why_edit_is_left_out(record, settings_id(revision))
         why_old = why_left_out or why_deferred
         last_instance = node.supervisor.instance(spec.id)
         fallback = record.fallback_for(spec.id)
         if why_old and fallback and await self._prepare_old_revision(fallback, revision, plan, why_old):
             record.record_old_start(fallback, last_instance)
+            if moved_link:
+                self._drop_requests_for_link(spec.id, moved_link)
             if not why_left_out:
                 self._ask_for_change(spec.id)
             spec = self._old_spec(spec, fallback)
@@ -160,14 +164,13 @@ class RevisionSelector:
         ]
 
     def _refresh_edit_state(self, planned: Revision) -> bool:
-        """Returns whether the start may bring an edit or a link that nobody has applied; if not, clears the recorded edit.
+        """Returns whether the start may bring an edit that nobody has applied; if not, clears the recorded edit.
 
         An operator's request for the revision is recorded on the way.
         """
         record = self._attempts.record.get_or_add(planned.spec.id)
         good = record.good
-        must_read = bool(planned.option_file or planned.weights.stated)
-        may_be_edited = good is not None and (good.values != planned.values or must_read)
+        may_be_edited = good is not None and (good.values != planned.values or bool(planned.option_file))
         if may_be_edited and not self._edits.update_applied(planned):
             return True
         record.record_edit(None)
@@ -247,6 +250,19 @@ class RevisionSelector:
         if not self._has_crashed(unit) and not self._is_change_asked_for(unit):
             reason = "it was started without its change"
             self._node.queue_restart(Restart(unit, "settings", reason, was_left_out=True))
+
+    def _drop_requests_for_link(self, unit: str, why: str) -> None:
+        """Ends the requests for the planned revision, which would otherwise restart the engine again and again."""
+        advice = (
+            "put the link back or change weights_id;"
+            f" if the weights are equal, kvtierctl restart --ignore-halt {unit_name(unit)} takes them"
+        )
+        for restart in self._pending_restarts_of(unit):
+            if not restart.is_automatic:
+                restart.mark_ended("dropped", f"{why}; {advice}")
+
+    def _is_forced_by_operator(self, unit: str) -> bool:
+        return any(r.ignores_halt and r.requester == "operator" for r in self._pending_restarts_of(unit))
 
     def _pending_restarts_of(self, unit: str) -> list[Restart]:
         return [restart for restart in self._node.restarts.pending() if restart.unit == unit]

@@ -290,17 +290,14 @@ def switch_a_link_with_its_weights_id(lab, _no_request_fails):
     assert_no_host_differs(lab)
 
 
-def a_crash_brings_no_other_weights_under_the_same_id(lab, _no_request_fails):
-    """The control is the restart, which an operator may ask for."""
-    old, (engine, *_) = texts(lab), engines(lab)
+def no_start_brings_other_weights_under_the_same_id(lab, _no_request_fails):
+    """The control is in tests/e2e/test_keys_real.py."""
+    old = texts(lab)
     lab.type("host-a# ln -sfn qwen3-v2 /data/weights/qwen3")
-    engine.kill()
-    wait_until(lambda: lab["host-a"].pid("engine-a") not in {0, None, engine.pid}, 60, lab.told)
-    lab.settle(pool_mib=192, workers=4)
+    with pytest.raises(AssertionError, match="its weights_id has not changed"):
+        lab.type("host-a# kvtierctl restart engine-a --wait")
     assert str(lab.weights / "qwen3-v1") in " ".join(engines(lab)[0].cmdline())
-    lab.type("host-a# kvtierctl restart engine-a --wait")
-    assert texts(lab) != old
-    lab.type("host-a# kvtierctl rollback --wait && kvtierctl purge --yes")
+    lab.type("host-a# ln -sfn qwen3-v1 /data/weights/qwen3 && kvtierctl restart engine-a --wait")
     assert all_answer(lab, old)
 
 
@@ -495,7 +492,7 @@ RECIPES_BY_PLACEMENT = {
         switch_a_link_and_take_it_back,
         a_copy_of_the_last_releases_playbooks_still_switches_a_link,
         switch_a_link_with_its_weights_id,
-        a_crash_brings_no_other_weights_under_the_same_id,
+        no_start_brings_other_weights_under_the_same_id,
         change_an_image,
         resize_the_pool,
         change_a_shared_setting,

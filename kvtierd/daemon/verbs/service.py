@@ -289,6 +289,9 @@ class NodeVerbs:
                 # An engine stays ready while it is drained, and every caller would take that for success.
                 if restart is not None and is_old_process and limit.seconds > 0:
                     raise _not_restarted_error(restart)
+                if restart is not None and restart.state == "dropped" and view.ready:
+                    message = f"{unit_id} runs without its change"
+                    raise UnitError(message, why=restart.detail, code="unit.not-restarted")
                 answer = unit_message(view, node.missing_l3_note(view))
                 answer.standby = standby
                 answer.suspended = is_on_standby

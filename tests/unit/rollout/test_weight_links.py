@@ -63,7 +63,7 @@ async def test_a_host_without_the_link_has_nothing_to_do(link):
     ("old_id", "new_id", "target", "is_left_out"),
     [("1", "1", "/v2", True), ("1", "2", "/v2", False), ("", "", "/v2", False), ("1", "1", "/v1", False)],
 )
-def test_a_crash_brings_no_other_weights_under_the_same_weights_id(old_id, new_id, target, is_left_out):
+def test_a_start_brings_no_other_weights_under_the_same_weights_id(old_id, new_id, target, is_left_out):
     def revision(stated, target):
         return Revision(
             spec=unit_spec("kvtier-engine-e"),
