@@ -209,7 +209,9 @@ class SettingsApplier:
                 copies = node.fallback.copies if is_first and node.fallback is not None else ()
                 self._requested_settings, self._requested_copies = await self._read_settings(copies)
                 source = Source.APPLY if restart_changed else Source.RELOAD
-                origin = origin or Origin(Source.FALLBACK if copies else Source.START if is_first else source)
+                if is_first:
+                    source = Source.FALLBACK if copies else Source.START
+                origin = origin or Origin(source)
                 if is_first:
                     await self._prepare_stored_emulation()
                 if await self._is_still_witness(self._requested_settings):

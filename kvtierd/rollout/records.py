@@ -134,6 +134,11 @@ class UnitRolloutRecord(BaseModel):
         as_told = map(halts.without_hidden_values, down)
         return any((own.change, own.values) == (failure.change, failure.values) for own in (*down, *as_told))
 
+    @property
+    def loaded(self) -> Revision | None:
+        """What it was last started with, even if that start has failed."""
+        return self.starting or self.good
+
     def change_to(self, revision: Revision) -> Change | None:
         """Returns the change from the last good revision; ``None`` if nothing differs or the unit never served."""
         change = change_between(self.good, revision) if self.good else None
@@ -356,8 +361,7 @@ class RolloutRecord(BaseModel):
 
     @property
     def loaded(self) -> dict[str, Revision]:
-        """What each unit was last started with, even if that start has failed."""
-        return {unit: last for unit, each in self.engines.items() if (last := each.starting or each.good)}
+        return {unit: record.loaded for unit, record in self.engines.items() if record.loaded}
 
     @property
     def own_attempts(self) -> tuple[Attempt, ...]:

@@ -16,6 +16,7 @@ from kvtierd.plan.engines.config_file import parse_option_file
 from kvtierd.plan.model import SECRET_MARK, FileSpec, NodePlan
 from kvtierd.rollout.old_start import OldStart, old_files, redirect_key_plan
 from kvtierd.rollout.revision import Contents, Revision, find_hidden_options, hashed_options
+from kvtierd.rollout.weight_links import find_real_path
 
 REVISION_GONE_CODE = "engine.old-revision-gone"
 READ_AGAIN_SECONDS = 5.0  # while a restart waits, or may have to
@@ -150,8 +151,7 @@ async def _check_weights(revision: Revision, moved: dict[str, str], identities: 
 
 async def _real_paths(paths: Iterable[str]) -> dict[str, str]:
     """Returns where each path leads once links are resolved. Paths that do not exist are left out."""
-    answers = {path: await inspect_path(path) for path in paths}
-    return {path: answer.real_path for path, answer in answers.items() if answer.real_path}
+    return {path: real_path for path in paths if (real_path := await find_real_path(path))}
 
 
 async def _image_id(revision: Revision, image: str) -> str:

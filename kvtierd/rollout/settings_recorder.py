@@ -242,7 +242,7 @@ class SettingsRecorder:
 
     def _loaded_contents(self, unit: UnitSpec) -> LoadedContents:
         """Returns the weights and image of the engine's last start, even a failed one."""
-        revision = self._changes.loaded.get(unit.id)
+        revision = self._changes.get_or_empty(unit.id).loaded
         if revision is None:
             return LoadedContents()
         contents = revision.contents

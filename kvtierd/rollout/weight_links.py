@@ -32,7 +32,9 @@ async def plan_links(wanted: Mapping[str, str], loaded: PathsByUnit) -> LinkChan
 
     A link that no engine loads is left out unless both it and its target are there.
     """
-    targets, earlier, relinked = {}, {}, set()
+    targets = {}
+    earlier = {}
+    relinked = set()
     for link, named in wanted.items():
         uses = [
             (unit, path.removeprefix(link), real_path)
@@ -57,21 +59,22 @@ async def plan_links(wanted: Mapping[str, str], loaded: PathsByUnit) -> LinkChan
                 )
             if after != real_path:
                 relinked.add(unit)
-                earlier[link] = real_path.removesuffix(
-                    below
-                )  # on a shared mount, another host may have been first
+                # On a shared mount, another host may have been first.
+                earlier[link] = real_path.removesuffix(below)
     return LinkChange(targets, earlier, frozenset(relinked))
 
 
 async def find_link_back(path: str, earlier_target: str) -> dict[str, str]:
     """Returns the link and its target by which the path would lead there again; nothing if there is none."""
-    link, target = Path(path), Path(earlier_target)
+    link = Path(path)
+    target = Path(earlier_target)
     while link != target and await find_real_path(target):
         if await _can_be_switched(link):
             return {str(link): str(target)}
         if link.name != target.name:
             break
-        link, target = link.parent, target.parent
+        link = link.parent
+        target = target.parent
     return {}
 
 

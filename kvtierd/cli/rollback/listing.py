@@ -19,7 +19,11 @@ def entry_lines(listing: dict[str, Any]) -> list[str]:
     lines: list[str] = []
     for row in listing["history"]:
         source = _SOURCE_TEXTS.get(row["source"], row["source"]).format(**row)
-        remarks = ", in force" if not lines else "" if row["has_files"] else "; its files are not kept"
+        remarks = ""
+        if not lines:
+            remarks = ", in force"
+        elif not row["has_files"]:
+            remarks = "; its files are not kept"
         lines.append(f"{row['id']:<4}{format_time(row['at'])}  {row['outcome']:<11}from {source}{remarks}")
         lines += [f"      {change}" for change in row["changes"]]
     return lines or ["this node has not accepted any settings yet"]

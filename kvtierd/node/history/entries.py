@@ -8,6 +8,7 @@ from typing import Final, NamedTuple, Self
 
 from pydantic import field_validator
 
+from kvtierd.base.frozen import computed_once
 from kvtierd.plan.record import Record
 from kvtierd.settings import Settings
 from kvtierd.settings.copies import FileCopy
@@ -175,6 +176,7 @@ class SettingsHistory(Record):
         ]
 
     @property
+    @computed_once
     def good(self) -> list[Entry]:
         """The entries that proved good, in the order in which they last did. The first of equal ones stands for all."""
         distinct: list[Entry] = []
