@@ -4,6 +4,8 @@ import re
 import secrets
 from typing import Final
 
+from pydantic_core import SchemaValidator, ValidationError, core_schema
+
 from kvtierd.base.json_fields import MAX_SMALL_BYTES, Passes, Text
 from kvtierd.gateway.relay.refusals import RefusalError
 from kvtierd.gateway.relay.routes import (
@@ -17,11 +19,11 @@ from kvtierd.gateway.relay.routes import (
 from kvtierd.gateway.relay.teams import KeyHolder, derive
 
 MAX_UUIDS: Final = 10_000
-# Up to the value's first character, if it is a text, and else with the whole number. JSON may escape any letter.
-_UUID: Final = re.compile(
-    rb'(?P<name>"(?:u|\\u0075){2}(?:i|\\u0069)(?:d|\\u0064)"\s*+:\s*+)(?:"|(?P<number>-?\d[\d.eE+-]*+))'
-)
-_UUID_SIGNS: Final = (b'uuid"', b"\\u00")  # a body without any of them spares that search
+_UUID_NAME: Final = rb'"(?:u|\\u0075){2}(?:i|\\u0069)(?:d|\\u0064)"'  # JSON may escape any letter
+# Up to the value's first character, if it is a text, and else with the whole number.
+_UUID: Final = re.compile(rb'(?P<name>%b\s*+:\s*+)(?:"|(?P<number>-?\d[\d.eE+-]*+))' % _UUID_NAME)
+# It searches with Rust's regex, which is four times as fast as ``re`` or ``bytes.find``.
+_UUID_FINDER: Final = SchemaValidator(core_schema.str_schema(pattern=_UUID_NAME.decode()))
 _ID_FIELDS: Final = ("rid", "session_id")
 _RESPONSE_ID_FIELDS: Final = ("request_id", "previous_response_id")
 
@@ -83,7 +85,7 @@ def _scope_ids(request: InferenceRequest, tag: str) -> dict[str, Text | None]:
 def _scope_uuids(request: InferenceRequest, team_salt: str) -> Passes[dict[str, Text | None]]:
     """vLLM takes a part's ``uuid`` for its picture, whatever the salt is."""
     # Anthropic's API has none, but has the arguments of tools as objects, which must stay as they are.
-    if request.route.startswith(MESSAGES) or all(request.text.find(sign) < 0 for sign in _UUID_SIGNS):
+    if request.route.startswith(MESSAGES) or _lacks_uuid(request.text):
         return {}
 
     def add_salt(match: re.Match[bytes]) -> bytes:
@@ -99,6 +101,15 @@ def _scope_uuids(request: InferenceRequest, team_salt: str) -> Passes[dict[str, 
                 if count > MAX_UUIDS:
                     raise RefusalError(400, "too_many_uuids", f"{name} has more than {MAX_UUIDS:,} of them")
     return changes
+
+
+def _lacks_uuid(text: bytes) -> bool:
+    try:
+        _UUID_FINDER.validate_python(text)
+    except ValidationError as error:
+        # A text that is not UTF-8 has not been searched, and an engine may still take it.
+        return error.errors(include_input=False)[0]["type"] == "string_pattern_mismatch"
+    return False
 
 
 def _refuse_field(name: str) -> RefusalError:

@@ -71,7 +71,16 @@ def test_no_salt_of_a_client_is_another_teams_and_its_own_still_divide():
     )
 
 
-@pytest.mark.parametrize("member", [b'"uuid": "a"', b'"\\u0075uid"\n:"a"', b'"uui\\u0064":7', b'"uuid":""'])
+@pytest.mark.parametrize(
+    "member",
+    [
+        b'"uuid": "a"',
+        b'"\\u0075uid"\n:"a"',
+        b'"uui\\u0064":7',
+        b'"uuid":""',
+        b'"x":"\xed\xa0\x80","uuid":"a"',
+    ],
+)
 def test_a_uuid_is_scoped_however_it_is_written(member):
     body = b'{"messages":[{"content":[{"type":"image_url",%b}]}]}' % member
     uuids = [send(caller, body)["messages"][0]["content"][0]["uuid"] for caller in (RED, NEW_RED, BLUE)]
