@@ -38,7 +38,8 @@ _SYSTEM_ROLES: Final = ("system", "developer")
 _read_role: Final = FieldReader(["role"]).read
 _split_list: Final = msgspec.json.Decoder(list[msgspec.Raw]).decode
 
-_BASE64_RUN: Final = re.compile(rb"[\w+/\\-]{64}")
+_RUN_BYTES: Final = 64
+_BASE64_RUN: Final = re.compile(rb"[\w+/\\-]{%d}" % _RUN_BYTES)
 _DATA_URL: Final = re.compile(rb'"data:[^",]{0,200};base64,')
 _DATA_FIELD: Final = re.compile(rb'"(?:data|file_data)"\s*:\s*\Z')
 _MEDIA_FIELDS: Final = frozenset({"image_data", "audio_data", "video_data"})  # SGLang's
@@ -122,7 +123,7 @@ def _without_in_system_messages(text: bytes) -> bytes:
 
 def _replace_pictures(part: Text, *, has_only_media: bool) -> Text:
     """Samples the text so closely that no picture of ``PICTURE_BYTES`` is missed. Smaller ones stay as they are."""
-    step = PICTURE_BYTES // 2
+    step = PICTURE_BYTES - 2 * _RUN_BYTES  # a sample may meet the padding at a picture's end
     text = b""
     pictures = []
     end = 0

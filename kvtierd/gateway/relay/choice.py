@@ -8,7 +8,6 @@ import bisect
 import collections
 import dataclasses
 import itertools
-import operator
 from collections.abc import Iterable, Sequence
 from typing import Final, Literal, NamedTuple
 
@@ -53,21 +52,22 @@ class Blocks(NamedTuple):
 
 def hash_blocks(weights: str, parts: Iterable[Text]) -> Blocks:
     """``weights`` names the model or the adapter, since each has KV of its own."""
-    seed = xxh3_64_intdigest(weights.encode(errors="replace")) >> 1
-    digests: list[int] = []
+    digest = xxh3_64_intdigest(weights.encode(errors="replace"))
+    hashes = []
     ends = []
     earlier_bytes = 0
     for text in parts:
         part = memoryview(text)
         size_bytes = len(part)
         first_ends = FIRST_BLOCK_ENDS[: bisect.bisect_left(FIRST_BLOCK_ENDS, size_bytes)]
-        ends_bytes = [*first_ends, *range(BLOCK_BYTES, size_bytes, BLOCK_BYTES), size_bytes]
-        pieces = map(part.__getitem__, map(slice, (0, *ends_bytes), ends_bytes, strict=False))
-        # Each block's seed has its number, so that their order counts.
-        digests += map(xxh3_64_intdigest, pieces, itertools.count(seed + len(digests)))
-        ends += [(earlier_bytes + end) // TOKEN_BYTES for end in ends_bytes]
+        start = 0
+        for end in (*first_ends, *range(BLOCK_BYTES, size_bytes, BLOCK_BYTES), size_bytes):
+            digest = xxh3_64_intdigest(part[start:end], digest)
+            hashes.append(digest)
+            ends.append((earlier_bytes + end) // TOKEN_BYTES)
+            start = end
         earlier_bytes += size_bytes
-    return Blocks(list(itertools.accumulate(digests, operator.xor)), ends, earlier_bytes // TOKEN_BYTES)
+    return Blocks(hashes, ends, earlier_bytes // TOKEN_BYTES)
 
 
 class Cache:

@@ -71,6 +71,12 @@ def test_a_picture_counts_by_its_hash(wrap):
     assert str(parts(**wrap(first))) == seen != str(parts(**wrap(first[:-8] + second[-8:])))
 
 
+def test_the_smallest_picture_is_found_at_any_offset():
+    data = "A" * (PICTURE_BYTES - 2) + "=="
+    for offset in range(0, 2 * PICTURE_BYTES, 17):
+        assert data not in str(parts(messages=[block(" " * offset), {"data": data}]))
+
+
 def test_a_long_word_in_a_text_is_no_picture():
     messages = [block("a" * 50_000), block(f'"data": "{"b" * 50_000}"')]
     assert parts(messages=messages) == {"messages": messages}
