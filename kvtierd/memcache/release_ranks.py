@@ -12,6 +12,7 @@ RANK_SECONDS = 5.0
 TLS_SETTLE_SECONDS = 0.05  # MemCache breaks a TLS connection whose first request comes at once
 RETRY_SECONDS = 0.5  # until the store has dropped the failed connection, its rank counts as in use
 TRIES = 10  # over TLS, two threads of the store garble about one reconnect in five
+_PLAIN_TEXT_REASONS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")  # by the version of OpenSSL
 _SEQUENCE = 0x7476_6B7F
 
 
@@ -50,7 +51,7 @@ async def _probe_rank_is_free(host: str, port: int, rank: int, tls: ssl.SSLConte
             await writer.start_tls(tls)
             await reader.readexactly(len(HANDSHAKE_ACCEPTED))
         except ssl.SSLError as error:
-            if error.reason == "WRONG_VERSION_NUMBER":  # the store refuses in plain text
+            if error.reason in _PLAIN_TEXT_REASONS:  # the store refuses in plain text
                 return False
             raise
         await asyncio.sleep(TLS_SETTLE_SECONDS)
