@@ -1,6 +1,7 @@
 """The live hit-rate curve with the real daemon, endpoint, MemCache and the reference engine."""
 
 import json
+import re
 import urllib.request
 
 import pytest
@@ -13,6 +14,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.real, pytest.mark.timeout(240)]
 
 SETTINGS = {"pool": {"dram": "8MiB"}, "engine": {"ref": {"args": {"preset": "tiny", "l1": "640KiB"}}}}
 PROMPTS = [f"{n} " + "alpha beta " * 80 for n in range(10)]
+NO_HITS_AT_HALF = re.compile(r"0\.5x [0-2]%")  # the proof's short prompts fit, and may be in the sample
 
 
 def test_status_page_and_metrics_show_that_half_the_pool_would_lose_the_hits():
@@ -30,7 +32,7 @@ def test_status_page_and_metrics_show_that_half_the_pool_would_lose_the_hits():
         assert [rates[factor] for factor in (0.5, 1, 2, 4)] == pytest.approx([0, 1, 1, 1], abs=0.025)
         assert "predicted change of the L3 hit rate" in kvtierctl(node, "status")
         print(shown := kvtierctl(node, "status", "--all"))
-        assert "0.5x 0%" in shown
+        assert NO_HITS_AT_HALF.search(shown)
         address = node.read_settings()["observe"]["exporter"]
 
         def fetch(path):
@@ -39,7 +41,7 @@ def test_status_page_and_metrics_show_that_half_the_pool_would_lose_the_hits():
 
         # The exporter shows the last policy step, which may be older than the status.
         wait_until(lambda: 'predicted_hit_ratio{size="4x"}' in fetch("metrics"))
-        wait_until(lambda: "0.5x 0%" in fetch("status.json"))
+        wait_until(lambda: NO_HITS_AT_HALF.search(fetch("status.json")))
 
         # A new endpoint is sampled too, and after a purge a pool of any size misses.
         kvtierctl(node, "restart", "endpoint")
