@@ -95,7 +95,7 @@ STAGES = (
     ),
     Stage("slow", Level.CI, 18, ("make test-slow",), ("slow",), RELEASES),
     # Its tests of the backends skip systemd, under which the stage of that name runs them.
-    Stage("node", Level.CHECK, 20, ("make test-e2e",), ("e2e",), RELEASES, expects_skips=True),
+    Stage("node", Level.CHECK, 30, ("make test-e2e",), ("e2e",), RELEASES, expects_skips=True),
     Stage("newest-python", Level.CHECK, 2, ("tests/check/newest_python.sh",)),
     Stage("simulations", Level.CHECK, 4, ("make test-sim",), ("simulation",)),
     Stage(
@@ -182,7 +182,7 @@ STAGES = (
     Stage(
         "host",
         Level.RELEASE,
-        17,
+        24,
         (
             "make setup-packages",
             "python plugins/kvtierd-vllm/engine-env/setup_ascend.py",

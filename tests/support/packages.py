@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from kvpack.contents import SETTINGS_FILE
+from kvpack.environments import KVTIERD
 from kvpack.nfpm import Package, Release, build_package
 
 from kvtierd.base import installer
@@ -117,7 +118,14 @@ def with_other_settings(deb: Path, directory: Path, form: str) -> Path:
         return path
     shutil.rmtree(root / "DEBIAN")
     (root / SETTINGS_FILE["deb"]).rename(root / SETTINGS_FILE["rpm"])
-    package = Package("kvtierd", os.uname().machine, "For a test", "For a test.", with_scripts=True)
+    package = Package(
+        "kvtierd",
+        os.uname().machine,
+        "For a test",
+        "For a test.",
+        with_scripts=True,
+        provides=(KVTIERD.feature,),
+    )
     release = Release(OTHER_VERSION, "1", 1_700_000_000, "Test <test@example.org>", fast=True)
     return build_package(
         package, release, form, [root], ROOT / "packaging/scripts", directory / "work", directory

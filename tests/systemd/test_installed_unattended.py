@@ -83,7 +83,7 @@ def test_removal_lets_the_engine_finish_before_the_pool_goes(host: Host) -> None
 def test_a_purge_leaves_no_file_and_no_unit(host: Host) -> None:
     host.run("rm", "-r", "/etc/systemd/system/kvtierd.service.d")  # this test's own
     host.run("sh", "-c", "mkdir -p /etc/kvtierd/conf.d; touch /etc/kvtierd/conf.d/mine.toml")
-    host.run(*APT_GET, "purge", "kvtierd")
+    host.run(*APT_GET, "purge", "kvtierd", "kvtierd-memcache")
     places = ("/etc", "/usr", "/var", "/run", "/tmp", "/dev/shm")
     names = ".*/[^/]*(kvtier|memfabric|memcache|mmc_)[^/]*"
     found = host.run("find", *places, "-xdev", "-regextype", "egrep", "-regex", names, "-prune", check=False)
