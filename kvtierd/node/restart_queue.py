@@ -60,6 +60,7 @@ class Restart:
         drained_seconds: When it last waited for them.
         starting_seconds: When the unit was last seen starting.
         flushed: A flush has replaced the restart.
+        is_change_refused: The unit was started without the change, and the request was dropped for that.
     """
 
     unit: str
@@ -85,6 +86,7 @@ class Restart:
     drained_seconds: float = 0.0
     starting_seconds: float = 0.0
     flushed: bool = False
+    is_change_refused: bool = False
 
     @property
     def is_automatic(self) -> bool:

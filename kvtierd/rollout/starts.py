@@ -252,13 +252,14 @@ class RevisionSelector:
             self._node.queue_restart(Restart(unit, "settings", reason, was_left_out=True))
 
     def _drop_requests_for_link(self, unit: str, why: str) -> None:
-        """Ends the requests for the planned revision, which would otherwise restart the engine again and again."""
+        """Ends the requests of an operator or an apply, which would otherwise restart the engine again and again."""
         advice = (
             "put the link back or change weights_id;"
             f" if the weights are equal, kvtierctl restart --ignore-halt {unit_name(unit)} takes them"
         )
         for restart in self._pending_restarts_of(unit):
             if not restart.is_automatic:
+                restart.is_change_refused = True
                 restart.mark_ended("dropped", f"{why}; {advice}")
 
     def _is_forced_by_operator(self, unit: str) -> bool:

@@ -237,7 +237,8 @@ class NodeVerbs:
 
         Raises:
             UnitError: ``unit.restart-waits``: the restart's turn has not come within the time; it stays queued.
-                ``unit.not-restarted``: the process that is ready is still the old one. ``unit.unknown``: it is gone.
+                ``unit.not-restarted``: the process that is ready is still the old one, or was refused its change.
+                ``unit.unknown``: it is gone.
         """
         node = self._node
         unit_id = node.resolve_unit_id(unit)
@@ -289,7 +290,7 @@ class NodeVerbs:
                 # An engine stays ready while it is drained, and every caller would take that for success.
                 if restart is not None and is_old_process and limit.seconds > 0:
                     raise _not_restarted_error(restart)
-                if restart is not None and restart.state == "dropped" and view.ready:
+                if restart is not None and restart.is_change_refused and view.ready:
                     message = f"{unit_id} runs without its change"
                     raise UnitError(message, why=restart.detail, code="unit.not-restarted")
                 answer = unit_message(view, node.missing_l3_note(view))
