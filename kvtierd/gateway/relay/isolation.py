@@ -24,6 +24,7 @@ _UUID_NAME: Final = rb'"(?:u|\\u0075){2}(?:i|\\u0069)(?:d|\\u0064)"'  # JSON may
 _UUID: Final = re.compile(rb'(?P<name>%b\s*+:\s*+)(?:"|(?P<number>-?\d[\d.eE+-]*+))' % _UUID_NAME)
 # It searches with Rust's regex, which is four times as fast as ``re`` or ``bytes.find``.
 _UUID_FINDER: Final = SchemaValidator(core_schema.str_schema(pattern=_UUID_NAME.decode()))
+_MAX_FINDER_BYTES: Final = 4 * 1024**2  # on a match it copies the text, to up to four times its size
 _ID_FIELDS: Final = ("rid", "session_id")
 _RESPONSE_ID_FIELDS: Final = ("request_id", "previous_response_id")
 
@@ -104,6 +105,9 @@ def _scope_uuids(request: InferenceRequest, team_salt: str) -> Passes[dict[str, 
 
 
 def _lacks_uuid(text: bytes) -> bool:
+    """Returns true only if that is sure, which spares the search of each field."""
+    if len(text) > _MAX_FINDER_BYTES:
+        return False
     try:
         _UUID_FINDER.validate_python(text)
     except ValidationError as error:

@@ -87,6 +87,11 @@ def test_a_uuid_is_scoped_however_it_is_written(member):
     assert uuids[0] == uuids[1] != uuids[2]
 
 
+def test_a_uuid_is_scoped_in_a_large_body_too():
+    body = b'{"messages":[{"content":[{"data":"%b","uuid":"a"}]}]}' % (b"A" * 5_000_000)
+    assert send(RED, body)["messages"][0]["content"][0]["uuid"] == f"{RED.salt}-a"
+
+
 def test_texts_and_tools_that_speak_of_a_uuid_stay_as_they_are():
     body = {"messages": [{"content": '{"uuid": "a"}'}], "tools": [{"default": {"uuid": "a"}}]}
     assert send(RED, body) == body | {"cache_salt": RED.salt}
